@@ -47,7 +47,7 @@ def die(error: BaseException) -> None:
     os._exit(70)
 
 
-class Call:
+class RunInLoop:
     """An event that is a question: run inside the loop, ahead of the events that are taken with it. Its answer goes to
     whoever waits."""
 
@@ -119,7 +119,7 @@ class Driver:
             return function()
         if self._stopping:
             raise BrokerNotAvailable("this actor is shutting down")
-        call = Call(function)
+        call = RunInLoop(function)
         self.post(call)
         result: T = call.future.result(timeout_s)
         return result
@@ -169,7 +169,7 @@ class Driver:
             events = self._events
             while events and len(taken) < MAX_EVENTS:
                 item = events.popleft()
-                if isinstance(item, Call):
+                if isinstance(item, RunInLoop):
                     self._answer(item)
                 else:
                     taken.append(item)
@@ -179,7 +179,7 @@ class Driver:
         finally:
             self._in_turn = 0
 
-    def _answer(self, call: Call) -> None:
+    def _answer(self, call: RunInLoop) -> None:
         try:
             call.future.set_result(call.function())
         except Exception as error:

@@ -201,4 +201,4 @@ def _check_follower(subscription: FetchSubscription) -> None:
 
 
 def _closed(partition: HostedPartition) -> RayQueueError:
-    return from_wire(partition.closed, f"{partition.topic}-{partition.partition} is not served here any more")
+    return from_wire(partition.refusal, f"{partition.topic}-{partition.partition} is not served here any more")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
@@ -38,15 +38,14 @@ class FeedSubscription(Subscription):
 
     leader_epoch: int = -1
     watched: bool = False
+    stream: FollowStream = field(kw_only=True)
 
 
 class FromFollower(NamedTuple):
-    """What a follower says to a partition, for the loop. subscription: of a `FollowFrom`, which it begins."""
+    """What a follower says to a partition, for the loop."""
 
     partition: HostedPartition
     event: ev.FollowFrom | ev.FollowAcked | ev.FollowEnded
-    stream: FollowStream
-    subscription: FeedSubscription
 
 
 class FollowStream(PushStream[FeedSubscription]):
@@ -73,11 +72,6 @@ class FollowStream(PushStream[FeedSubscription]):
         self._find = find
         self._submit = submit
         self._hello = FollowHello(-1, -1, "")
-
-    @property
-    def number(self) -> int:
-        """Of the streams of this follower's process to here: later ones have higher numbers."""
-        return self._hello.number
 
     @property
     def reads_files(self) -> bool:
@@ -110,7 +104,7 @@ class FollowStream(PushStream[FeedSubscription]):
                 subscription.watched = ack.watched
                 follower, incarnation = self._hello.broker_id, self._hello.incarnation
                 event = ev.FollowAcked(follower, incarnation, ack.leader_epoch, ack.end, ack.log_start)
-                self._submit(FromFollower(subscription.partition, event, self, subscription))
+                self._submit(FromFollower(subscription.partition, event))
         for gone in request.remove:
             subscription = self._subscriptions.pop(gone, None)
             if subscription is not None:
@@ -127,17 +121,18 @@ class FollowStream(PushStream[FeedSubscription]):
             part = FollowPart(wanted.subscription, wanted.leader_epoch, -1, -1, -1, error=type(error).__name__)
             self._plain.append(part)
             return
-        subscription = FeedSubscription(wanted.subscription, partition, -1, leader_epoch=wanted.leader_epoch)
+        who, epoch = self._hello, wanted.leader_epoch
+        subscription = FeedSubscription(wanted.subscription, partition, -1, leader_epoch=epoch, stream=self)
         self._subscriptions[subscription.id] = subscription
         event = ev.FollowFrom(
-            self._hello.broker_id, self._hello.incarnation, wanted.leader_epoch, wanted.offset, wanted.last_epoch
+            who.broker_id, who.incarnation, epoch, wanted.offset, wanted.last_epoch, who.number, subscription
         )
-        self._submit(FromFollower(partition, event, self, subscription))
+        self._submit(FromFollower(partition, event))
 
     def _end(self, subscription: FeedSubscription) -> None:
         subscription.ended = True
-        event = ev.FollowEnded(self._hello.broker_id, self._hello.incarnation)
-        self._submit(FromFollower(subscription.partition, event, self, subscription))
+        event = ev.FollowEnded(self._hello.broker_id, subscription)
+        self._submit(FromFollower(subscription.partition, event))
 
     # --- what the machine says (the loop) ---------------------------------------------------------------------------
 
@@ -172,6 +167,8 @@ class FollowStream(PushStream[FeedSubscription]):
         self._close(subscription, part)
 
     def _close(self, subscription: FeedSubscription, part: FollowPart) -> None:
+        if subscription.ended:  # by the follower, or by an error that it has been told
+            return
         subscription.ended = True
         self._plain.append(part)
         self._push_soon(few=True)

@@ -17,7 +17,6 @@ import pyarrow as pa
 from rayqueue.actors import driver
 from rayqueue.actors.replication.batch_checks import BatchChecks
 from rayqueue.actors.replication.fed_followers import FedFollowers
-from rayqueue.actors.replication.follow_stream import FromFollower
 from rayqueue.actors.replication.fresh_batches import log_batch
 from rayqueue.actors.replication.partition_compaction import PartitionCompaction
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -98,7 +97,8 @@ class HostedPartition:
         self.config = config
         self.directory = directory
         self.listeners: tuple[Listener, ...] = ()
-        self.closed = ""  # the error name with which late callers are refused
+        self.closed = False
+        self.refusal = ""  # once it is closed: the name of the error for late callers
         self.leader_process: Endpoint | None = None
         self._hands = hands
         self._followers = FedFollowers()
@@ -163,11 +163,6 @@ class HostedPartition:
     def later(self, event: ev.Event) -> None:
         """Steps the machine in another turn."""
         self._hands.later(self, event)
-
-    def followed(self, news: FromFollower, now_ms: int, wall_ms: int) -> None:
-        """What a follower says."""
-        if self._followers.heard(news):
-            self.step(news.event, now_ms, wall_ms)
 
     def _perform(self, effects: Iterable[ev.Effect], now_ms: int, wall_ms: int) -> None:
         for effect in effects:
@@ -359,7 +354,8 @@ class HostedPartition:
     def close(self, error: str, message: str, delete: bool) -> str:
         """Stops serving: whoever waits gets the error; the log is closed. Gives the directory to be removed, if any."""
         self._pending.clear()
-        self.closed = error
+        self.refusal = error  # first: other threads read it when they see `closed`
+        self.closed = True
         self._perform(self.replica.close(error, message), 0, 0)
         self.leading = False
         self.notify()

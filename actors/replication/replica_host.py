@@ -272,7 +272,7 @@ class ReplicaHost:
                 case list():  # of `FromLeader`: what one message of a leader says
                     self._take_fed(event, dirty, now_ms, wall_ms)
                 case FromFollower():
-                    event.partition.followed(event, now_ms, wall_ms)
+                    event.partition.step(event.event, now_ms, wall_ms)
                 case Later(partition=partition, event=news):
                     # Dropped when the partition was closed in order: a late flush then fails only as its log is closed.
                     if not partition.closed or not partition.log.sound:
@@ -305,7 +305,7 @@ class ReplicaHost:
             partition = item.partition
             if partition.closed:
                 request.complete(
-                    item.index, ProduceResult(-1, -1, partition.closed, "the partition is not led here any more")
+                    item.index, ProduceResult(-1, -1, partition.refusal, "the partition is not led here any more")
                 )
                 continue
             partition.step(ev.Produce(item, request.acks, item.batch), now_ms, wall_ms)

@@ -39,7 +39,7 @@ from rayqueue.coordination.records import PartitionRecord
 from rayqueue.coordination.state import NO_LEADER, ClusterState, Topic, replicas_before
 
 
-def after_loss(state: ClusterState, broker_id: int, slot: int) -> list[PartitionRecord]:
+def after_lost_process(state: ClusterState, broker_id: int, slot: int) -> list[PartitionRecord]:
     """The process of a replica actor is gone."""
     found = [_lost(state, *one, broker_id) for one in state.partitions_on(broker_id, slot)]
     return [record for record in found if record is not None]
@@ -131,7 +131,7 @@ def prefer(state: ClusterState, topic: Topic, partition: PartitionRecord) -> Par
     """The partition led by the first of its replicas (where placement wanted its leader); None when it is already, or
     when that one is not in sync, or away."""
     first = partition.replicas[0]
-    if partition.leader == first or first not in partition.isr or not state.may_lead(partition, first):
+    if partition.leader == first or first not in partition.isr or not state.is_staying(partition, first):
         return None
     return led_by(with_isr(state, topic, partition, partition.isr), first)
 
@@ -184,7 +184,7 @@ def _by_choice(
         at = order.index(after) + 1
         order = order[at:] + order[:at]
     there = [member for member in order if member in members and state.is_heard(partition, member)]
-    return sorted(there, key=lambda member: not state.may_lead(partition, member))
+    return sorted(there, key=lambda member: not state.is_staying(partition, member))
 
 
 def with_isr(state: ClusterState, topic: Topic, partition: PartitionRecord, isr: list[int]) -> PartitionRecord:

@@ -40,7 +40,7 @@ from rayqueue.coordination.events import (
     WatchStarted,
 )
 from rayqueue.coordination.image import BROKER, MetadataImage
-from rayqueue.coordination.leadership import after_loss, after_return
+from rayqueue.coordination.leadership import after_lost_process, after_return
 from rayqueue.coordination.records import (
     BrokerStateRecord,
     ClusterRecord,
@@ -343,7 +343,7 @@ class CoordinatorMachine:
 
     def _lost(self, broker_id: int, slot: int) -> Iterator[Record]:
         yield ReplicaActorStateRecord(broker_id, slot, self.state.replica_actors[broker_id, slot].incarnation, False)
-        yield from after_loss(self.state, broker_id, slot)
+        yield from after_lost_process(self.state, broker_id, slot)
 
     def _revive(self, watcher: str, effects: list[Effect]) -> None:
         """Somebody has opened a stream, perhaps one who counted as gone."""

@@ -109,7 +109,7 @@ def _with_replicas(
         return record if waited_for <= set(replicas) else None
     able = [one for one in replicas if one in record.isr and state.is_there(partition, one)]
     # One that is about to end comes last: it would have to be replaced at once.
-    able.sort(key=lambda one: not state.may_lead(partition, one))
+    able.sort(key=lambda one: not state.is_staying(partition, one))
     return led_by(record, able[0]) if able else None
 
 

@@ -284,8 +284,8 @@ class ClusterState:
         actor = None if slot is None else self.replica_actors.get((broker_id, slot))
         return actor is not None and self.hears(actor.incarnation) and self.is_there(partition, broker_id)
 
-    def may_lead(self, partition: PartitionRecord, broker_id: int) -> bool:
-        """Whether that process is there to stay."""
+    def is_staying(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Whether that process is there, and its broker is not about to shut down."""
         return self.is_there(partition, broker_id) and broker_id not in self.leaving
 
     def partitions(self) -> Iterator[tuple[Topic, PartitionRecord]]:

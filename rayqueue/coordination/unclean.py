@@ -40,7 +40,7 @@ def after_unclean_start(
         if state.configs(topic)["flush.messages"] == "1" and not is_older:
             record = started(state, topic, partition, broker_id) or _asked_anew(state, partition, broker_id)
         else:
-            record = (after_loss if is_older else _distrusted)(state, topic, partition, broker_id)
+            record = (after_lost_records if is_older else _distrusted)(state, topic, partition, broker_id)
             if record is not None:
                 record = _by_log(state, record, broker_id) or record
         if record is not None:
@@ -86,7 +86,9 @@ def awaits_logs(partition: PartitionRecord) -> bool:
     return partition.leader == NO_LEADER and not (partition.isr or partition.elr) and bool(partition.unclean)
 
 
-def after_loss(state: ClusterState, topic: Topic, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
+def after_lost_records(
+    state: ClusterState, topic: Topic, partition: PartitionRecord, broker_id: int
+) -> PartitionRecord | None:
     """The partition once it is known that a replica's log lacks records which were durable; None when that changes
     nothing."""
     record = _distrusted(state, topic, partition, broker_id)

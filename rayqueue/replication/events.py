@@ -117,13 +117,20 @@ class Produce(msgspec.Struct, gc=False):
 
 class FollowFrom(msgspec.Struct, frozen=True, gc=False):
     """A follower subscribes, or subscribes again. Its log ends at `offset`; `last_epoch` is the leader epoch of its
-    last batch, even if that batch is deleted (-1: it knows of no batch). Answered by `Feed` or `RefuseFollow`."""
+    last batch, even if that batch is deleted (-1: it knows of no batch). Answered by `Feed` or `RefuseFollow`.
+
+    Attributes:
+        stream: the number of the connection over which it came; later ones of that incarnation have higher numbers.
+        ref: the shell's subscription, handed back in `Feed`, `RefuseFollow` and `StopFeeding`.
+    """
 
     follower: int
     incarnation: str
     leader_epoch: int
     offset: int
     last_epoch: int
+    stream: int = 0
+    ref: Any = None
 
 
 class FollowAcked(msgspec.Struct, frozen=True, gc=False):
@@ -138,10 +145,10 @@ class FollowAcked(msgspec.Struct, frozen=True, gc=False):
 
 
 class FollowEnded(msgspec.Struct, frozen=True, gc=False):
-    """A follower's stream is gone, and no other has taken its place."""
+    """A follower's subscription has ended: it asked for that, or its stream is gone."""
 
     follower: int
-    incarnation: str
+    ref: Any = None
 
 
 class IsrRefused(msgspec.Struct, frozen=True, gc=False):
@@ -266,6 +273,7 @@ class Feed(msgspec.Struct, frozen=True, gc=False):
     follower: int
     incarnation: str
     offset: int
+    ref: Any = None
 
 
 class RefuseFollow(msgspec.Struct, frozen=True, gc=False):
@@ -279,13 +287,15 @@ class RefuseFollow(msgspec.Struct, frozen=True, gc=False):
     end: int = -1
     producers: ProducerStates | None = None
     start: int = -1
+    ref: Any = None
 
 
 class StopFeeding(msgspec.Struct, frozen=True, gc=False):
-    """Push nothing more to this follower."""
+    """Push nothing more on this subscription. Every `Feed` is followed by exactly one of these."""
 
     follower: int
     incarnation: str
+    ref: Any = None
 
 
 class ProposeIsr(msgspec.Struct, frozen=True, gc=False):

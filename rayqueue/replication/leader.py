@@ -198,7 +198,7 @@ class Leader:
     # --- followers -------------------------------------------------------------------------------------------------
 
     def follow_from(self, event: ev.FollowFrom) -> list[ev.Effect]:
-        """A follower wants to be fed."""
+        """A follower wants to be fed. That replaces its feed, unless it has asked over a newer stream already."""
         follower = self.followers.get(event.follower)
         if follower is None:
             return [_refuse(event, "NotLeaderOrFollower")]
@@ -207,12 +207,11 @@ class Leader:
         if event.leader_epoch > self.leader_epoch or event.incarnation != follower.incarnation:
             # The leader or the follower has not read the newest metadata yet; or the follower's process was replaced.
             return [_refuse(event, "UnknownLeaderEpoch")]
-        refusal = self._divergence(event)
-        if refusal is not None:
-            follower.fed = False
-            return [refusal]
-        follower.begins(event.offset)
-        return [ev.Feed(event.follower, event.incarnation, event.offset)]
+        if event.stream < follower.stream:
+            # Read late from a stream that the follower has given up: if it were fed there, it would wait for ever.
+            return [_refuse(event, "NotLeaderOrFollower")]
+        follower.stream = event.stream
+        return [*follower.stop_feeding(), self._divergence(event) or follower.start_feeding(event)]
 
     def _divergence(self, event: ev.FollowFrom) -> ev.RefuseFollow | None:
         """The refusal for a follower whose log is not a prefix of this one (KIP-101, KIP-279, asked for as in KIP-595).
@@ -250,10 +249,10 @@ class Leader:
         return event.leader_epoch == self.leader_epoch and event.incarnation == follower.incarnation
 
     def follow_ended(self, event: ev.FollowEnded) -> list[ev.Effect]:
-        """A follower's stream is gone."""
+        """A follower's subscription has ended. If another one has replaced it, that one goes on."""
         follower = self.followers.get(event.follower)
-        if follower is not None and follower.incarnation == event.incarnation:
-            follower.fed = False
+        if follower is not None and follower.feed is not None and follower.feed.ref is event.ref:
+            return follower.stop_feeding()
         return []
 
     # --- the ISR ---------------------------------------------------------------------------------------------------
@@ -269,7 +268,6 @@ class Leader:
     def _know_followers(self, now_ms: int) -> list[ev.Effect]:
         """Takes the followers from the assignment, each by its incarnation."""
         assignment = self._assignment
-        effects: list[ev.Effect] = []
         known, self.followers = self.followers, {}
         for one in {*assignment.replicas, *assignment.isr} - {self._broker_id}:
             incarnation = assignment.incarnations.get(one, "")
@@ -278,10 +276,7 @@ class Leader:
                 self.followers[one] = known.pop(one)
             else:
                 self.followers[one] = Progress(incarnation, now_ms)
-        for one, gone in known.items():
-            if gone.fed:
-                effects.append(ev.StopFeeding(one, gone.incarnation))
-        return effects
+        return [effect for gone in known.values() for effect in gone.stop_feeding()]
 
     def review(self, now_ms: int) -> list[ev.Effect]:
         """Proposes another ISR where it should be another."""
@@ -308,7 +303,7 @@ class Leader:
     def _may_join(self, follower: Progress) -> bool:
         """Whether the follower holds every committed record, also those of earlier epochs that this leader does not yet
         know to be committed."""
-        return follower.fed and follower.end >= max(self._log.high_watermark, self.epoch_start)
+        return follower.feed is not None and follower.end >= max(self._log.high_watermark, self.epoch_start)
 
     def refused(self, event: ev.IsrRefused, now_ms: int) -> list[ev.Effect]:
         """The coordinator does not take the proposal."""
@@ -354,10 +349,8 @@ class Leader:
         for queue in (self._until_durable, self._until_committed):
             effects += [ev.Reply(item.reply.ref, -1, error=error, message=message) for item in queue]
             queue.clear()
-        for one, follower in self.followers.items():
-            if follower.fed:
-                follower.fed = False
-                effects.append(ev.StopFeeding(one, follower.incarnation))
+        for follower in self.followers.values():
+            effects += follower.stop_feeding()
         return effects
 
     def validate(self) -> None:
@@ -376,4 +369,4 @@ def _refuse(
     producers: ProducerStates | None = None,
     start: int = -1,
 ) -> ev.RefuseFollow:
-    return ev.RefuseFollow(event.follower, event.incarnation, error, epoch, end, producers, start)
+    return ev.RefuseFollow(event.follower, event.incarnation, error, epoch, end, producers, start, event.ref)

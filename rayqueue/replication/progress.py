@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from rayqueue.replication import events as ev
+
 NOTHING = -1  # it has acked nothing under this leader
 
 
@@ -13,25 +15,34 @@ class Progress:
         incarnation: only this one is fed, and only its acks count.
         end: below it the follower holds all the leader has. Invariant: NOTHING <= end <= the leader's written end.
         log_start: what is below it the follower has deleted.
-        fed: it is pushed to.
+        feed: the effect that began its present feed; None: it is not fed.
+        stream: the newest of its connections over which it has asked to be fed.
         caught_up_ms: when it was last known to hold all the leader had (KIP-16, as Kafka counts it today).
     """
 
-    __slots__ = ("_acked_ms", "_leader_end", "caught_up_ms", "end", "fed", "incarnation", "log_start")
+    __slots__ = ("_acked_ms", "_leader_end", "caught_up_ms", "end", "feed", "incarnation", "log_start", "stream")
 
     def __init__(self, incarnation: str, now_ms: int) -> None:
         self.incarnation = incarnation
         self.end = NOTHING
         self.log_start = 0
-        self.fed = False
+        self.feed: ev.Feed | None = None
+        self.stream = 0
         self.caught_up_ms = now_ms
         self._acked_ms = now_ms  # of the previous ack
         self._leader_end = 2**63  # the leader's end at the previous ack
 
-    def begins(self, offset: int) -> None:
-        """The leader feeds the follower from `offset` on: the follower holds nothing above it."""
-        self.fed = True
-        self.end = min(self.end, offset)
+    def start_feeding(self, asked: ev.FollowFrom) -> ev.Feed:
+        """The leader feeds the follower from where it has asked: the follower holds nothing above that."""
+        assert self.feed is None
+        self.feed = ev.Feed(asked.follower, asked.incarnation, asked.offset, asked.ref)
+        self.end = min(self.end, asked.offset)
+        return self.feed
+
+    def stop_feeding(self) -> list[ev.Effect]:
+        """Ends its feed, if it has one."""
+        feed, self.feed = self.feed, None
+        return [] if feed is None else [ev.StopFeeding(feed.follower, feed.incarnation, feed.ref)]
 
     def acked(self, end: int, leader_end: int, now_ms: int) -> None:
         """It holds everything below `end`."""

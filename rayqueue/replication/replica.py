@@ -275,7 +275,7 @@ class Replica:
         """A follower that knows of a later epoch is ahead of us: it should ask again, not look elsewhere."""
         ahead = event.leader_epoch > self.leader_epoch and not self.offline
         error = "UnknownLeaderEpoch" if ahead else "NotLeaderOrFollower"
-        return ev.RefuseFollow(event.follower, event.incarnation, error)
+        return ev.RefuseFollow(event.follower, event.incarnation, error, ref=event.ref)
 
     def _write_failed(self, message: str, now_ms: int) -> list[ev.Effect]:
         """The disk is full. Other brokers may have room, so this replica should neither lead nor stay in the ISR."""

@@ -233,7 +233,7 @@ def test_records_that_only_the_lost_leader_had_are_cut_when_it_comes_back(
     with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
         producer.produce("t", b"shared").result(TIMEOUT_S)
     alone = hosted(cluster, leader)
-    for _, subscription in alone._followers._fed.values():
+    for subscription in alone._followers._fed:
         subscription.ended = True  # it feeds nobody any more
     with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers, acks=1) as producer:
         producer.produce("t", b"lost").result(TIMEOUT_S)

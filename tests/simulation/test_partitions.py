@@ -67,6 +67,8 @@ QUICK = {"ack before replication", "shrunk ISR before it is committed", "lost re
 def test_planted_bugs_are_caught(name: str) -> None:
     kinds = KINDS.get(name, [])
     with planted(MUTANTS, name):
-        caught = next((seed for seed in range(SEEDS_A_MUTANT) if Simulation(seed, kinds=kinds).run().problem), None)
+        results = (Simulation(seed, kinds=kinds).run() for seed in range(SEEDS_A_MUTANT))
+        caught = next((result for result in results if result.problem), None)
     assert caught is not None, f"nothing catches: {name}"
-    assert not Simulation(caught, kinds=kinds).run().problem, "without the bug that seed passes"
+    assert caught.problem.startswith("AssertionError"), "by an invariant, not because the planted code is out of date"
+    assert not Simulation(caught.seed, kinds=kinds).run().problem, "without the bug that seed passes"

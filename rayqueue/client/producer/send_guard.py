@@ -54,7 +54,7 @@ class SendGuard:
             link.close()
 
     @property
-    def hanging(self) -> ProduceLink | None:
+    def sending_on(self) -> ProduceLink | None:
         """The link that is being sent on."""
         current = self._current
         return current[0] if current is not None else None

@@ -144,12 +144,12 @@ class Transport:
                 gone.append(topic)
                 error = UnknownTopicOrPartition(f"topic {name!r} was deleted while records for it were on their way")
                 effects += self._machine.remove_topic(topic.lanes, error)
-            hanging = self._guard.hanging
-            lanes = [lane for topic in self.topics.values() for lane in topic.lanes] if hanging else []
+            busy = self._guard.sending_on
+            lanes = [lane for topic in self.topics.values() for lane in topic.lanes] if busy else []
         for topic in gone:
             self._buffer.drop(topic)
-        if hanging is not None and not any(lane.node == hanging.node for lane in lanes):
-            self._guard.release(hanging)
+        if busy is not None and not any(lane.node == busy.node for lane in lanes):
+            self._guard.release(busy)
         if is_outdated:
             for name in names:
                 self.metadata.refresh(name)

@@ -9,7 +9,7 @@ from rayqueue.coordination.commands.result import Result, Surroundings
 from rayqueue.coordination.leadership import after_failure, prefer, uncleanly, with_isr, without
 from rayqueue.coordination.records import BrokerLeavingRecord, PartitionRecord, Record
 from rayqueue.coordination.state import ClusterState, Topic
-from rayqueue.coordination.unclean import after_loss
+from rayqueue.coordination.unclean import after_lost_records
 from rayqueue.errors import (
     ClusterMismatch,
     FencedLeaderEpoch,
@@ -80,7 +80,7 @@ def _without_writer(state: ClusterState, request: ResignRequest, asked: Resignat
     if asked.disk_full:
         return without(state, topic, partition, request.broker_id, in_turn=True)
     if asked.lost:
-        return after_loss(state, topic, partition, request.broker_id)
+        return after_lost_records(state, topic, partition, request.broker_id)
     return after_failure(state, topic, partition, request.broker_id, request.incarnation)
 
 
@@ -112,7 +112,7 @@ def _check_member(state: ClusterState, partition: PartitionRecord, broker_id: in
     assert slot is not None
     actor = state.replica_actors.get((broker_id, slot))
     joins = broker_id not in partition.isr
-    gone = not state.may_lead(partition, broker_id)
+    gone = not state.is_staying(partition, broker_id)
     if actor is None or actor.incarnation != incarnation or (joins and gone):
         raise ClusterMismatch(f"process {incarnation} of broker {broker_id} is over, or gone")
 
@@ -158,7 +158,7 @@ def controlled_shutdown(state: ClusterState, request: ControlledShutdownRequest,
             continue
         record = without(state, topic, partition, broker.broker_id)
         if record is None:
-            remaining += any(state.may_lead(partition, one) for one in partition.replicas if one != broker.broker_id)
+            remaining += any(state.is_staying(partition, one) for one in partition.replicas if one != broker.broker_id)
             continue
         records.append(record)
         slot = state.slot_of(record, record.leader)

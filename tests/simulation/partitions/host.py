@@ -14,7 +14,6 @@ import msgspec
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.replication import events as ev
-from rayqueue.replication.leader import Leader
 from rayqueue.replication.limits import Limits
 from rayqueue.replication.producer_state import ProducerStates
 from rayqueue.replication.replica import Replica
@@ -73,8 +72,6 @@ class Host:
         self.process = Process(self.scheduler, self.broker.clock, self.machine, self._step, TICK, self._perform)
         self.stream: Stream | None = None
         self.feeds: dict[int, Feeding] = {}
-        self._newest: dict[int, int] = {}
-        self._asking: Stream | None = None
         self._unwritten: list[BatchHeader] = []
         self._write_due = False
         self._cut: ev.Truncate | ev.ResetLog | None = None  # under way
@@ -114,20 +111,11 @@ class Host:
 
     def _open(self, heard: Heard) -> ev.Event | None:
         """What came over a stream. This shell is careless: it does not keep back what comes late, over a stream of
-        another leader epoch, or acks over one that is gone; the machine must know better. But for what it can not
-        know: a follower that asked over an old stream would be fed where it does not listen any more."""
+        another leader epoch, or acks over one that is gone; the machine must know better."""
         stream, event = heard.stream, heard.event
         if stream.follower is self:
             return event if stream is self.stream or stream.epoch != self.machine.leader_epoch else None
-        if type(event) is ev.FollowFrom:
-            if not stream.open[1]:
-                return None
-            if stream.number < self._newest.get(event.follower, 0):
-                stream.break_soon()
-                return None
-            self._newest[event.follower] = stream.number
-        self._asking = stream
-        return event
+        return None if type(event) is ev.FollowFrom and not stream.open[1] else event
 
     def _note(self, event: ev.Event, effects: Sequence[ev.Effect]) -> None:
         """For who reads the trace."""
@@ -215,8 +203,8 @@ class Host:
         world = self.world
         self.stream = Stream(self.scheduler, self.random, world.network, self, effect.leader, effect.leader_epoch)
         self.broker.streams.append(self.stream)
-        request = ev.FollowFrom(self.broker_id, self.incarnation, effect.leader_epoch, effect.offset, effect.last_epoch)
-        self.stream.send(True, request)
+        asked = effect.leader_epoch, effect.offset, effect.last_epoch
+        self.stream.send(True, ev.FollowFrom(self.broker_id, self.incarnation, *asked, self.stream.number, self.stream))
 
     def _unfollow(self, effect: ev.Unfollow | None = None) -> None:
         stream, self.stream = self.stream, None
@@ -232,8 +220,8 @@ class Host:
     # --- as a leader -------------------------------------------------------------------------------------------------
 
     def _feed(self, effect: ev.Feed) -> None:
-        assert self._asking is not None
-        self.feeds[effect.follower] = Feeding(self._asking, effect.offset)
+        assert effect.follower not in self.feeds, "fed twice"
+        self.feeds[effect.follower] = Feeding(effect.ref, effect.offset)
 
     def _push(self) -> None:
         mark, start, end = self.machine.high_watermark, self.log.start, self.log.end
@@ -252,23 +240,18 @@ class Host:
                 feeding.stream.send(False, ev.Fed(epoch, headers, headers, mark, start))
 
     def _refuse(self, effect: ev.RefuseFollow) -> None:
-        assert self._asking is not None
-        feeding = self.feeds.get(effect.follower)
-        if feeding is not None and feeding.stream is self._asking:
-            del self.feeds[effect.follower]
-        epoch = self._asking.epoch
+        epoch = effect.ref.epoch
         answer: ev.Event = ev.Diverged(epoch, effect.epoch, effect.end, effect.producers)
         if effect.error == "OffsetOutOfRange":
             answer = ev.OutOfRange(epoch, effect.start, self.log.end, effect.producers)
         elif effect.error:
             answer = ev.FeedRefused(epoch, effect.error)
-        self._asking.send(False, answer)
+        effect.ref.send(False, answer)
 
     def _stop_feeding(self, effect: ev.StopFeeding) -> None:
-        feeding = self.feeds.pop(effect.follower, None)
-        if feeding is not None:
-            feeding.stream.close(1)
-            feeding.stream.break_soon()
+        self.feeds.pop(effect.follower, None)
+        effect.ref.close(1)
+        effect.ref.break_soon()
 
     # --- what it asks of the coordinator -----------------------------------------------------------------------------
 
@@ -317,19 +300,13 @@ class Host:
             self.process.post(Heard(stream, event))
 
     def _lost(self, gone: Gone) -> ev.Event | None:
-        """A stream is gone; of one that was replaced nothing is told."""
+        """A stream is gone; a follower is not told of one that it has replaced."""
         if gone.side == 0:
             if gone.stream is not self.stream:
                 return None
             self.stream = None
             return ev.FeedLost(gone.stream.epoch)
-        follower = gone.stream.follower.broker_id
-        feeding = self.feeds.get(follower)
-        if feeding is None or feeding.stream is not gone.stream:
-            return None
-        del self.feeds[follower]
-        known = self.machine.role.followers.get(follower) if isinstance(self.machine.role, Leader) else None
-        return ev.FollowEnded(follower, known.incarnation) if known else None
+        return ev.FollowEnded(gone.stream.follower.broker_id, gone.stream)
 
 
 def describe(what: Any) -> str:

@@ -12,7 +12,7 @@ from rayqueue.coordination.state import ClusterState, Topic
 from rayqueue.coordination.unclean import awaits_logs
 from rayqueue.replication import events as ev
 from rayqueue.replication.flushing import Flushing
-from rayqueue.replication.follower import Follower, State
+from rayqueue.replication.follower import OUTSIDE, Follower, State
 from rayqueue.replication.in_sync import InSync
 from rayqueue.replication.leader import Leader
 from rayqueue.replication.progress import Progress
@@ -57,7 +57,7 @@ def shrink_at_once(self: InSync, isr: frozenset[int]) -> None:
 
 def join_without_epoch_start(self: Leader, follower: Progress) -> bool:
     """The high watermark as this leader knows it is enough."""
-    return follower.fed and follower.end >= self._log.high_watermark
+    return follower.feed is not None and follower.end >= self._log.high_watermark
 
 
 def count_any_incarnation(self: Leader, event: ev.FollowAcked, follower: Progress) -> bool:
@@ -76,7 +76,7 @@ def cut_where_the_leader_says(self: Follower, epoch: int, end: int, now_ms: int)
     log = self._log
     end = min(end, log.epochs.end_of(epoch, log.log_end)[1])
     if self.state is State.FED or not log.settled or end >= log.log_end:
-        return self._fault(now_ms)
+        return self._fault(now_ms, OUTSIDE)
     self.state = State.CUTTING
     return [ev.Truncate(end) if end >= log.log_start else ev.ResetLog(end)]
 

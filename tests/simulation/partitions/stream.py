@@ -58,6 +58,9 @@ class Stream:
         self._early: tuple[dict[int, Packet], dict[int, Packet]] = ({}, {})
         scheduler.after(ANSWER_US, self._timeout)
 
+    def __repr__(self) -> str:
+        return f"stream {self.number}"
+
     def send(self, to_leader: bool, event: ev.Event | None) -> None:
         """From one end to the other."""
         if not self.open[0 if to_leader else 1]:

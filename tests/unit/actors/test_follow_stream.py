@@ -65,7 +65,7 @@ class Leader:
         self.follower.send(pack_head(codec.encode(FollowHello(2, 0, "2a", reads_files=reads_files))))
         self.say(FollowRequest([FollowPartition(1, self.topic_id, 0, EPOCH, 0, -1)], [], [], CREDIT))
         assert self.heard.acquire(timeout=TIMEOUT_S)
-        self.subscription: FeedSubscription = self.news[0].subscription
+        self.subscription: FeedSubscription = self.news[0].event.ref
         self.stream.feed(self.subscription, 0)
         assert self.next() == (FollowPart(1, EPOCH, 0, 0, 0), b"")
 

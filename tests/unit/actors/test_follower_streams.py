@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from rayqueue.actors.replication.follow_stream import FromFollower
 from rayqueue.replication import events as ev
 from tests.unit.actors.test_cutting import ME, OTHER, Rig, assignment
 from tests.unit.storage.harness import FastFiles
@@ -16,10 +15,10 @@ EPOCH = 7
 
 
 class Stream:
-    """Notes what the follower would be sent."""
+    """Notes what the follower would be sent. It is its own subscription, too."""
 
     def __init__(self, number: int) -> None:
-        self.number = number
+        self.number, self.stream = number, self
         self.said: list[Any] = []
 
     def feed(self, subscription: object, offset: int) -> None:
@@ -42,11 +41,11 @@ class Leader(Rig):
         super().__init__(directory, FastFiles())
         self.partition.assign(assignment(ME, EPOCH), None, self.now_ms, 0)
 
-    def hear(self, stream: Stream, event: ev.FollowFrom | ev.FollowEnded) -> None:
-        self.partition.followed(FromFollower(self.partition, event, stream, stream), self.now_ms, 0)  # type: ignore[arg-type]
-
     def asked(self, stream: Stream, offset: int = 30) -> None:
-        self.hear(stream, ev.FollowFrom(OTHER, "2a", EPOCH, offset, 0))
+        self.partition.step(ev.FollowFrom(OTHER, "2a", EPOCH, offset, 0, stream.number, stream), self.now_ms, 0)
+
+    def ended(self, stream: Stream) -> None:
+        self.partition.step(ev.FollowEnded(OTHER, stream), self.now_ms, 0)
 
 
 @pytest.fixture
@@ -54,21 +53,22 @@ def leader(tmp_path: Path) -> Leader:
     return Leader(tmp_path / "p")
 
 
-def test_a_request_over_a_stream_that_has_been_replaced_is_read_late_and_not_answered(leader: Leader) -> None:
+def test_a_request_over_a_stream_that_has_been_replaced_is_read_late_and_refused(leader: Leader) -> None:
     """The follower listens there no more: fed over it, it would wait for ever."""
     old, new = Stream(1), Stream(2)
     leader.asked(new)
     leader.asked(old)
-    assert (old.said, new.said) == ([], [30])
+    assert (old.said, new.said) == (["NotLeaderOrFollower"], [30])
     leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
-    assert (old.said, new.said) == ([], [30, "stop"])
+    assert (old.said, new.said) == (["NotLeaderOrFollower"], [30, "stop"])
 
 
 def test_the_end_of_a_stream_that_has_been_replaced_is_no_news(leader: Leader) -> None:
     old, new = Stream(1), Stream(2)
     leader.asked(old)
     leader.asked(new)
-    leader.hear(old, ev.FollowEnded(OTHER, "2a"))
+    leader.ended(old)
+    assert (old.said, new.said) == ([30, "stop"], [30])
     leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
     assert new.said == [30, "stop"], "it was fed until then"
 
@@ -76,6 +76,7 @@ def test_the_end_of_a_stream_that_has_been_replaced_is_no_news(leader: Leader) -
 def test_the_end_of_the_present_one_is(leader: Leader) -> None:
     stream = Stream(1)
     leader.asked(stream)
-    leader.hear(stream, ev.FollowEnded(OTHER, "2a"))
+    leader.ended(stream)
+    assert stream.said == [30, "stop"]
     leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
-    assert stream.said == [30]
+    assert stream.said == [30, "stop"], "only once"

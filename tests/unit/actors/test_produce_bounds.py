@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue.actors.driver import Call
+from rayqueue.actors.driver import RunInLoop
 from rayqueue.actors.replication.produce_stream import ByteBudget, Window
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.waiting import eventually
@@ -98,7 +98,7 @@ def test_what_waits_for_a_follower_does_not_keep_others_out(tmp_path: Path) -> N
         beside = next(one.partition for one in admin.describe_topic("well").partitions if one.leader == leader)
         led = next(one for one in cluster.replicas[leader, 0]._table if one.topic == "slow")
         follower, goes_on = cluster.replicas[1 - leader, 0], threading.Event()
-        follower._driver.post(Call(lambda: goes_on.wait(WAIT_S)))
+        follower._driver.post(RunInLoop(lambda: goes_on.wait(WAIT_S)))
         with (
             rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as first,
             rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as second,

@@ -75,7 +75,7 @@ def test_a_follower_that_is_not_fed_does_not_join() -> None:
     for ref in "abc":
         cluster[1].produce(ref, acks=1)
     cluster[1].step(ev.FollowFrom(3, "3a", 1, 0, -1))
-    cluster[1].step(ev.FollowEnded(3, "3a"))
+    cluster[1].step(ev.FollowEnded(3))
     assert cluster[1].step(ev.FollowAcked(3, "3a", 1, 3)) == []
     cluster[1].step(ev.FollowEnded(3, "another"))
     cluster[1].step(ev.FollowEnded(9, "nobody"))
@@ -140,7 +140,6 @@ def test_who_never_fetched_counts_from_the_beginning_of_the_leadership() -> None
 def test_a_follower_that_always_reaches_where_the_leader_was_at_its_ack_before_keeps_up() -> None:
     """Kafka's rule: under steady load a follower that keeps up is never at the very end."""
     follower = Progress("a", now_ms=0)
-    follower.begins(0)
     for now in range(100, 2_000, 100):
         follower.acked(now - 100, now, now)
         assert follower.lags_from_ms(now, 1_000) == max(0, now - 100) + 1_000
@@ -240,7 +239,7 @@ def test_epochs_of_those_who_ask() -> None:
     ask = cluster[2].step
     assert ask(ev.FollowFrom(3, "3a", 1, 3, 1)) == [ev.RefuseFollow(3, "3a", "NotLeaderOrFollower")]
     assert ask(ev.FollowFrom(3, "3a", 2, 3, 1)) == [ev.RefuseFollow(3, "3a", "UnknownLeaderEpoch")]
-    for event in (ev.FollowAcked(3, "3a", 1, 3), ev.FollowEnded(3, "3a"), ev.IsrRefused(1, "no")):
+    for event in (ev.FollowAcked(3, "3a", 1, 3), ev.FollowEnded(3), ev.IsrRefused(1, "no")):
         assert ask(event) == []
 
 
@@ -324,3 +323,17 @@ def test_a_replica_that_is_asked_says_where_its_log_ends_also_under_the_leader_e
     assert cluster[2].step(ev.Assign(asked)) == [ev.ReportLogEnd(2, 1, 1)]
     empty = cluster.restart(3, MemoryLog())
     assert empty.step(ev.Assign(asked)) == [ev.ReportLogEnd(2, -1, 0)]
+
+
+def test_a_follower_is_fed_over_the_newest_stream_that_it_has_asked_over() -> None:
+    cluster = Cluster()
+    cluster.lead(1, [1, 2], told=[1])
+
+    def ask(stream: int, ref: str) -> list[ev.Effect]:
+        return cluster[1].step(ev.FollowFrom(3, "3a", 1, 0, -1, stream, ref))
+
+    assert ask(2, "first") == [ev.Feed(3, "3a", 0, "first")]
+    assert ask(1, "late") == [ev.RefuseFollow(3, "3a", "NotLeaderOrFollower", ref="late")]
+    assert ask(2, "again") == [ev.StopFeeding(3, "3a", "first"), ev.Feed(3, "3a", 0, "again")]
+    assert cluster[1].step(ev.FollowEnded(3, "first")) == []
+    assert cluster[1].step(ev.FollowEnded(3, "again")) == [ev.StopFeeding(3, "3a", "again")]
