@@ -92,7 +92,7 @@ SEED ?= 1
 SEEDS ?= 5000
 soak: $(DEV)
 	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "slow or not slow" tests/unit $(ARGS)
-	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS) --jobs 0
+	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
 
 # Faults are drawn for MINUTES, or ROUNDS times; as root, ARGS="--disk 64" adds a disk that fills up.
 MINUTES ?= 10

@@ -67,7 +67,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("seed", type=int)
     parser.add_argument("--only", choices=SIMULATIONS, help="this simulation; by default all three")
     parser.add_argument("--count", type=int, default=1, help="so many seeds, from SEED on")
-    parser.add_argument("--jobs", type=int, default=1, help="so many processes at once, 0: one a core")
+    parser.add_argument("--jobs", type=int, default=0, help="so many processes at once; by default one a core")
     parser.add_argument("--faults", default="", help="with --only: these kinds of faults, with commas between")
     parser.add_argument("--mutant", help="with --only: plant this bug; `?` lists them")
     parser.add_argument("-v", "--verbose", action="store_true", help="print what happened, event by event")

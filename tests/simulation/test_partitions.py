@@ -54,7 +54,7 @@ KINDS = {
     "member by its number": ["late acks", "delay"],
     "logs not compared": ["power loss"],
     "lost records not told": ["lost records"],
-    "replaced process goes on": ["delay", "late acks"],
+    "replaced process goes on": ["late registration"],
     "cut inside of a batch": ["zombie leader", "pause", "cut", "cut off from the coordinator"],
 }
 

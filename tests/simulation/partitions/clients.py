@@ -24,13 +24,14 @@ class Client:
 
     Attributes:
         done: operations whose outcome is known. unknown: given up.
-        over: nothing new is begun.
+        over: nothing new is begun. rests: until `go_on`, nothing is begun or tried again.
     """
 
     def __init__(self, world: World, name: str, think_us: int) -> None:
         self.world, self.name, self.random = world, name, world.random
         self.done = self.unknown = 0
-        self.over = False
+        self.over = self.rests = False
+        self._put_off: list[Any] = []
         self._think_us = think_us
         self._believed: dict[int, int] = {}
         self._epochs: dict[int, int] = {}
@@ -39,8 +40,17 @@ class Client:
         """Begins."""
         self._later(self._next)
 
+    def go_on(self) -> None:
+        """Its rest is over."""
+        self.rests = False
+        while self._put_off:
+            self._later(self._put_off.pop())
+
     def _later(self, action: Any) -> None:
-        self.world.scheduler.after(1 + int(self.random.random() * self._think_us), action)
+        if self.rests:
+            self._put_off.append(action)
+        else:
+            self.world.scheduler.after(1 + int(self.random.random() * self._think_us), action)
 
     def _next(self) -> None:
         raise AssertionError

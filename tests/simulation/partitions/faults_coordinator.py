@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rayqueue.testing.simulation.nemesis import Injected
 from rayqueue.testing.simulation.network import between
-from tests.simulation.partitions.broker import Broker
+from tests.simulation.partitions.broker import SLOWEST_REGISTRATION_US, Broker
 from tests.simulation.partitions.coordinator import COORDINATOR
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ class CoordinatorFaults:
             "slow quorum": self.slow_quorum,
             "lost answers": self.lost_answers,
             "late metadata": self.late_metadata,
+            "late registration": self.late_registration,
         }
 
     def cut_off(self) -> Injected | None:
@@ -127,4 +128,29 @@ class CoordinatorFaults:
             f"metadata is late at {victim.incarnation}",
             heal,
             lambda: f"{process.waited} batches waited" if process.waited else "",
+        )
+
+    def late_registration(self) -> Injected | None:
+        """A process registers and ends at once; the registration of its successor overtakes its own."""
+        victim, world = self._victim(), self._world
+        if victim is None:
+            return None
+        hurry = world.network.slow([(victim.broker_id, COORDINATOR)], 4 * SLOWEST_REGISTRATION_US)
+        victim.kill()
+        victim.start(world.config)
+        name = victim.incarnation
+        is_over = False
+
+        def succeed() -> None:
+            nonlocal is_over
+            if not is_over:
+                is_over = True
+                hurry()
+                if victim.alive and not victim.paused:
+                    victim.kill()
+                    victim.start(world.config)
+
+        world.scheduler.after(SLOWEST_REGISTRATION_US + 1, succeed)
+        return Injected(
+            f"late registration of {name}", succeed, lambda: f"then {victim.incarnation}" if is_over else ""
         )

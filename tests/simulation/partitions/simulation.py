@@ -19,6 +19,7 @@ from tests.simulation.result import Result, problem_of
 OPERATIONS = 200
 FAULTS = 5
 KINDS = 7
+BUSY_US = 200_000  # clients work for so long at both ends of a peace
 SAFETY_US_MAX = 200_000_000
 SERVICE_US_MAX = LIVENESS_US_MAX = 30_000_000
 
@@ -84,7 +85,7 @@ class Simulation:
         world.trace.add("peace", "all faults are healed")
         self.nemesis.heal()
         self._start_all()
-        world.scheduler.run(world.scheduler.now_us + random.choice((0, 100_000, 3_000_000)))
+        self._peace(random.choice((0, 100_000, 3_000_000)))
         lost = random.choice([broker for broker in world.brokers.values() if broker.alive])
         world.trace.add("loss", lost.incarnation)
         lost.kill()
@@ -92,6 +93,20 @@ class Simulation:
             world.coordinator.crash_at(random.randint(1, 3))
         done = world.scheduler.run(world.scheduler.now_us + SERVICE_US_MAX, lambda: not world.checker.served())
         assert done, f"{lost.incarnation} is lost, and not replaced: {world.checker.served()}"
+
+    def _peace(self, duration_us: int) -> None:
+        """In the middle of a long peace the clients rest: an idle cluster is a case of its own, and thousands of
+        operations without a fault would take longer than the rest of the run."""
+        scheduler, clients = self.world.scheduler, self.world.clients
+        end_us = scheduler.now_us + duration_us
+        if duration_us > 2 * BUSY_US:
+            scheduler.run(scheduler.now_us + BUSY_US)
+            for client in clients:
+                client.rests = True
+            scheduler.run(end_us - BUSY_US)
+            for client in clients:
+                client.go_on()
+        scheduler.run(end_us)
 
     def _start_all(self) -> None:
         for broker in self.world.brokers.values():
