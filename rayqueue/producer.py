@@ -75,7 +75,7 @@ class Producer:
         timestamp: int | datetime | None = None,
         on_delivery: OnDelivery | None = None,
     ) -> RecordFuture:
-        """Sends one record, in the background.
+        """Sends one record, in the background, as it is now: what was given may be changed once this has returned.
 
         Args:
             topic: the topic's name.
@@ -156,7 +156,7 @@ class Producer:
         time_at = time_ns() if timestamp is None else timestamp_ms(timestamp) * _NS_PER_MS
         try:
             if topic.typed:
-                size, key = self._check_row(topic, value, key, headers)
+                value, size, key = self._check_row(topic, value, key, headers)
             else:
                 value, key = self._serialize_value(value), self._serialize_key(key)
                 size = RECORD_OVERHEAD + (len(value) if value is not None else 0) + (len(key) if key is not None else 0)
@@ -188,9 +188,9 @@ class Producer:
             if not chunk.closed:
                 chunk.truncate(index)
 
-    def _check_row(self, topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[int, Any]:
-        """The size and key of a typed topic's row."""
-        size = RECORD_OVERHEAD + topic.checker.check(row)
+    def _check_row(self, topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], int, Any]:
+        """A copy of a typed topic's row, its size and its key."""
+        row, size = topic.checker.check(row)
         if headers is not None:
             raise SchemaMismatch(
                 f"topic {topic.name!r} is typed and has no headers: leave them out, or make them a column"
@@ -199,7 +199,7 @@ class Producer:
         if key is not None and key != own:
             where = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
             raise SchemaMismatch(f"topic {topic.name!r} is typed and {where}: leave key= out")
-        return size, row.get(topic.route_column) if topic.route_column is not None else None
+        return row, RECORD_OVERHEAD + size, row.get(topic.route_column) if topic.route_column is not None else None
 
     def _partition(self, topic: ProducerTopic, key: Any, partition: int | None) -> int:
         """The partition chosen by the caller or its own partitioner; -1: left to the topic."""
@@ -222,6 +222,9 @@ class Producer:
 
     def produce_batch(self, topic: str, data: Any, key_column: str | None = None) -> BatchFuture:
         """Sends many records at once, as columns.
+
+        A DataFrame or a list may be changed once this has returned. Arrow data (also in a DataFrame) is not copied: the
+        memory under it, such as a NumPy array that a column was made of, must stay unchanged until the future is done.
 
         Args:
             topic: the topic's name.

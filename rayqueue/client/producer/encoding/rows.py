@@ -7,6 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.client.producer.encoding.snapshots import PLAIN, snapshot
 from rayqueue.client.producer.encoding.values import exact_array
 from rayqueue.errors import SchemaMismatch
 
@@ -27,13 +28,13 @@ class RowChecker:
         self._checks = [(field.name, field.nullable, _check_of(field.type)) for field in self._fields]
         self._names = frozenset(field.name for field in self._fields)
 
-    def check(self, row: Any) -> int:
-        """About how many bytes the row has.
+    def check(self, row: Any) -> tuple[dict[str, Any], int]:
+        """A copy of the row that the caller cannot change, and about how many bytes it has.
 
         Raises:
             SchemaMismatch: it is no dict, or a column is unknown, missing, or of another type.
         """
-        if not isinstance(row, Mapping):
+        if type(row) is not dict and not isinstance(row, Mapping):
             raise SchemaMismatch(
                 f"topic {self._topic!r} has columns {', '.join(f.name for f in self._fields)}: its value is a dict of "
                 f"them, not {type(row).__name__}"
@@ -44,22 +45,24 @@ class RowChecker:
                 f"topic {self._topic!r} has no column {sorted(map(str, unknown))[0]!r}: its columns are "
                 f"{', '.join(f.name for f in self._fields)}"
             )
-        size = 0
+        copy, size = {**row}, 0
         for name, nullable, check in self._checks:
-            value = row.get(name)
+            value = copy.get(name)
             if value is None:
                 if not nullable:
                     raise SchemaMismatch(f"column {name!r} of topic {self._topic!r} takes no null: give it a value")
                 continue
             try:
+                if type(value) not in PLAIN:
+                    value = copy[name] = snapshot(value)
                 size += check(value)
-            except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
+            except (pa.ArrowException, TypeError, ValueError, OverflowError, RecursionError) as error:
                 kind = next(field.type for field in self._fields if field.name == name)
                 raise SchemaMismatch(
-                    f"column {name!r} of topic {self._topic!r} is {kind}, not {type(value).__name__} "
+                    f"column {name!r} of topic {self._topic!r} is {kind}, not {type(row[name]).__name__} "
                     f"({str(error).splitlines()[0]})"
                 ) from error
-        return size
+        return copy, size
 
 
 def _check_of(kind: pa.DataType) -> Check:

@@ -58,7 +58,8 @@ def _arrow_table(data: Any, schema: pa.Schema) -> pa.Table:
         levels = [name for name in data.index.names if name in schema.names and name not in data.columns]
         try:
             frame = _with_maps(data.reset_index(levels) if levels else data, schema)
-            return pa.Table.from_pandas(frame, preserve_index=False)
+            # Arrow would share the memory of NumPy's columns, which the caller may change before they are sent.
+            return pa.Table.from_pandas(frame.copy(), preserve_index=False)
         except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
             raise SchemaMismatch(f"the DataFrame does not fit Arrow columns: {error}") from error
     why: Exception | None = None

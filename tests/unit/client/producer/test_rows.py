@@ -30,7 +30,7 @@ SCHEMA = typed_log_schema(
 
 
 def _check(**row: Any) -> int:
-    return RowChecker(SCHEMA, "t").check({"name": "n", **row})
+    return RowChecker(SCHEMA, "t").check({"name": "n", **row})[1]
 
 
 @pytest.mark.parametrize(
