@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
@@ -53,7 +54,11 @@ class AutoCommit:
         self._due_ms = now_ms + interval_ms
         self._refresh_ms = now_ms + _REFRESH_MS
         self.cursors: Mapping[tuple[str, int], Cursor] = {}
-        self._done: dict[tuple[bytes, int], int] = {}  # what is known to be committed
+        # What is known to be committed; or else the last commit asked for, which has not succeeded: it, or one before
+        # it, may be taken at any time, even after a timeout. No partition is in both.
+        self._done: dict[tuple[bytes, int], int] = {}
+        self._unsure: dict[tuple[bytes, int], CommittedOffset] = {}
+        self._lock = threading.Lock()  # of these two: answers come on the committer's thread
         self._asked: dict[tuple[bytes, int], _Asked] = {}
         self._under_way: Future[None] | None = None
         self._warn_ms = 0
@@ -61,11 +66,15 @@ class AutoCommit:
 
     def started(self, cursor: Cursor, committed: int) -> None:
         """A partition is read from where it was committed."""
-        self._done[_key(cursor)] = committed
+        with self._lock:
+            if _key(cursor) not in self._unsure:
+                self._done[_key(cursor)] = committed
 
     def forget(self, cursor: Cursor) -> None:
         """It is not read any more."""
-        self._done.pop(_key(cursor), None)
+        with self._lock:
+            self._done.pop(_key(cursor), None)
+            self._unsure.pop(_key(cursor), None)
         self._asked.pop(_key(cursor), None)
 
     def back_to(self, cursor: Cursor, before: int) -> int:
@@ -110,14 +119,21 @@ class AutoCommit:
             log.warning("the last offsets of %s are not committed, so records are read again: %s", names, error)
 
     def _note_asked(self, offsets: Sequence[CommittedOffset]) -> None:
-        wanted = {(one.topic_id, one.partition): one.offset for one in offsets}
+        wanted = {_key(one): one for one in offsets}
+        with self._lock:
+            for key in wanted:
+                self._done.pop(key, None)
+            self._unsure.update(wanted)
         for cursor in self.cursors.values():
-            offset = wanted.get(_key(cursor))
-            if offset is not None and cursor.position is not None:
-                self._asked[_key(cursor)] = _Asked(offset, cursor.position, cursor.drops)
+            one = wanted.get(_key(cursor))
+            if one is not None and cursor.position is not None:
+                self._asked[_key(cursor)] = _Asked(one.offset, cursor.position, cursor.drops)
 
     def _note_done(self, offsets: Sequence[CommittedOffset]) -> None:
-        self._done.update(((one.topic_id, one.partition), one.offset) for one in offsets)
+        with self._lock:
+            for one in offsets:
+                if self._unsure.get(_key(one)) is one:  # else a later commit follows
+                    self._done[_key(one)] = self._unsure.pop(_key(one)).offset
 
     def _changed(self, cursors: Iterable[Cursor]) -> dict[Cursor, CommittedOffset]:
         return {
@@ -134,5 +150,5 @@ class AutoCommit:
         return asked is not None and asked.position <= position < asked.offset
 
 
-def _key(cursor: Cursor) -> tuple[bytes, int]:
-    return cursor.topic_id, cursor.partition
+def _key(of: Cursor | CommittedOffset) -> tuple[bytes, int]:
+    return of.topic_id, of.partition

@@ -54,7 +54,8 @@ class Committer:
             between.
 
     Attributes:
-        on_asked: called with the offsets of each commit asked for. on_done: with those committed, on any thread.
+        on_asked: called with the offsets of each commit asked for. on_done: with those committed (the same objects),
+            on any thread.
     """
 
     def __init__(

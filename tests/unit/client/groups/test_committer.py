@@ -274,3 +274,34 @@ def test_not_enabled_it_commits_nothing() -> None:
     auto.look([cursor(4)], 1000)
     auto.finish([cursor(4)])
     assert desk.calls.asked == []
+
+
+def test_a_cursor_that_goes_back_behind_a_commit_under_way_is_committed_after_it() -> None:
+    desk = Desk()
+    auto = AutoCommit(desk.committer, True, 100, now_ms=0)
+    here = cursor(5)
+    auto.started(here, 5)
+    desk.committer.on_asked([at(10)])  # no answer yet
+    auto.finish([here])
+    assert desk.calls.commits == [5]
+
+
+def test_the_answer_to_an_earlier_commit_does_not_say_what_is_committed() -> None:
+    desk = Desk()
+    auto = AutoCommit(desk.committer, True, 100, now_ms=0)
+    earlier = [at(5)]
+    desk.committer.on_asked(earlier)
+    desk.committer.on_asked([at(10)])
+    desk.committer.on_done(earlier)
+    auto.finish([cursor(5)])
+    assert desk.calls.commits == [5]
+
+
+def test_a_commit_that_timed_out_may_have_been_taken() -> None:
+    desk = Desk()
+    auto = AutoCommit(desk.committer, True, 100, now_ms=0)
+    auto.started(cursor(5), 5)
+    desk.calls.errors = [RequestTimeout("no answer")]
+    auto.finish([cursor(10)])
+    auto.finish([cursor(5)])
+    assert desk.calls.commits == [10, 5]
