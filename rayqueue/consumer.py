@@ -302,7 +302,7 @@ class Consumer(Commits):
             return frame_of(table)
         except Exception:
             with self._guard:
-                self._reader.take_back(lambda _, before: before)
+                self._reader.take_back()
             raise
 
     def _freeze(self, stop_at: str | ByPartition[int] | None) -> Any:
@@ -327,7 +327,8 @@ class Consumer(Commits):
     def close(self) -> None:
         """Commits (with `enable.auto.commit`), calls on_revoke, leaves the group, and ends all connections.
 
-        A `with` block that ends with an error does not commit the records handed out last. Closing again does nothing.
+        A `with` block that ends with an error does not commit the records handed out last, even after a `seek` beyond
+        them; what `commit` has committed of them stays so. Closing again does nothing.
         """
         if self._guard.closed:
             return
@@ -348,7 +349,7 @@ class Consumer(Commits):
         if kind is not None and self._membership is not None and not self._guard.shut:
             # The records handed out last were not processed: unless the user has committed them, they are read again.
             with self._guard:
-                self._reader.take_back(self._membership.auto.back_to)
+                self._reader.take_back()
         self.close()
 
     def __repr__(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
 import pyarrow as pa
@@ -11,6 +11,7 @@ import pyarrow as pa
 from rayqueue.client.arguments import timeout_of
 from rayqueue.client.consumer.assignment import Assignment
 from rayqueue.client.consumer.core.cursor import Cursor
+from rayqueue.client.consumer.core.hand_out import HandOut
 from rayqueue.client.consumer.deserializers import deserializer
 from rayqueue.client.consumer.engine import Engine
 from rayqueue.client.consumer.guard import Guard
@@ -37,6 +38,9 @@ class Reader:
     """Reads what the engine has. It holds one run of opened rows "in hand", of one partition.
 
     The position of a partition is always that of the next record not yet handed out, whichever way they leave.
+
+    Attributes:
+        last: what was handed out last.
     """
 
     def __init__(self, engine: Engine, assignment: Assignment) -> None:
@@ -57,7 +61,7 @@ class Reader:
         self._next = 0  # where to go on once all of it is handed out; beyond `_end` where records were compacted away
         self._drops = 0
         self._inbox = engine.inbox
-        self._given: dict[Cursor, int | None] = {}  # positions before the last `consume` or `table`
+        self.last = HandOut()
 
     # --- ways out ----------------------------------------------------------------------------------------------
 
@@ -66,11 +70,11 @@ class Reader:
         try:
             message = None if self._inbox.events else next(self._hand, None)
             if message is None:
-                self._given = {}
+                self.last.processed()
                 if not self._await(timeout_of(timeout), self._grab):
                     return None
                 message = next(self._hand)
-            self._cursor.position = self._after + message._row  # type: ignore[union-attr]
+            self.last.after_one = self._cursor.position = self._after + message._row  # type: ignore[union-attr]
         except BaseException:
             self.let_go()
             raise
@@ -80,11 +84,12 @@ class Reader:
         """Up to `count` records, as soon as there are any."""
         found: list[Message] = []
         before: dict[Cursor, int | None] = {}
-        self._given = before
+        self.last.processed()
         try:
             if self._holds(count) or self._await(timeout_s, self._grab):
                 self._take(found, count, before)
             self._settle_hand()
+            self.last.gave(before)
         except BaseException:
             self._put_back(before)
             raise
@@ -120,7 +125,7 @@ class Reader:
         self.let_go()
         found: list[Stretch] = []
         before: dict[Cursor, int | None] = {}
-        self._given = before
+        self.last.processed()
         try:
 
             def gathered() -> bool:  # of what there is, all may have been compacted away
@@ -134,6 +139,7 @@ class Reader:
                 return self.empty_table(columns)
             tables = [self._tables.table(stretch, columns) for stretch in found]
             whole = tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+            self.last.gave(before)
         except BaseException:
             self._put_back(before)
             raise
@@ -194,17 +200,17 @@ class Reader:
 
     def messages(self, batch: int, until: Callable[[], bool] | None, guard: Guard) -> Iterator[Message]:
         """Records one after another; looks around for other partitions after each `batch` of them."""
-        inbox = self._inbox
+        inbox, last = self._inbox, self.last
         while True:
             with guard:
+                last.processed()
                 if not self._await(None, self._grab, until):
                     return
             hand, cursor, after = self._hand, self._cursor, self._after
             assert cursor is not None
-            self._given = {}
             try:
                 for message in islice(hand, batch):
-                    cursor.position = after + message._row
+                    last.after_one = cursor.position = after + message._row
                     yield message
                     if self._hand is not hand or inbox.events:
                         break  # the user has moved, or there is news
@@ -300,6 +306,7 @@ class Reader:
         self._after, self._next = rows.base_offset + 1, run.after_row(stop)
         self._end = self._next if run.offsets is None else int(run.offsets[stop - 1]) + 1
         self._cursor, self._drops = cursor, cursor.drops
+        self.last.reads_from(cursor)
         cursor.consumed_epoch = run.leader_epoch
         return True
 
@@ -323,23 +330,11 @@ class Reader:
             self._machine.advance(cursor, cursor.position)
         self._forget_hand()
 
-    def take_back(self, back_to: Callable[[Cursor, int], int]) -> None:
-        """Takes back what the last call handed out, which the user could not process: it will be handed out again.
+    def take_back(self) -> None:
+        """Takes back what the last call handed out, which the user could not process: it will be handed out again."""
+        self._put_back(self.last.take_back())
 
-        Args:
-            back_to: gives the offset to go back to, from a cursor and the offset at which its last hand-out began: the
-                user may have processed some of the records.
-        """
-        cursor, before = self._cursor, dict(self._given)
-        if not before and cursor is not None and cursor.position is not None and cursor.position >= self._after:
-            before[cursor] = cursor.position - 1  # by `poll`, or by iteration
-        for one, position in before.items():
-            if position is not None:
-                before[one] = back_to(one, position)
-        self._put_back(before)
-        self._given = {}
-
-    def _put_back(self, before: dict[Cursor, int | None]) -> None:
+    def _put_back(self, before: Mapping[Cursor, int | None]) -> None:
         """Moves cursors back to the positions in `before`: records taken since then did not reach the user, and are
         fetched again."""
         with Uninterrupted():

@@ -31,7 +31,6 @@ class _Asked(NamedTuple):
 
     offset: int
     position: int
-    drops: int
 
 
 class AutoCommit:
@@ -77,14 +76,6 @@ class AutoCommit:
             self._unsure.pop(_key(cursor), None)
         self._asked.pop(_key(cursor), None)
 
-    def back_to(self, cursor: Cursor, before: int) -> int:
-        """The offset to go back to when the user failed to process the last hand-out, which began at `before`. It is
-        not before an offset that was committed since, and not beyond the cursor's position."""
-        asked = self._asked.get(_key(cursor))
-        if asked is None or (cursor.position, cursor.drops) != (asked.position, asked.drops):
-            return before  # it was read on, or moved by the user, since
-        return min(max(before, asked.offset), asked.position)
-
     def look(self, cursors: Iterable[Cursor], now_ms: int) -> None:
         """Begins a commit in the background where one is due."""
         if not self.enabled or now_ms < self._due_ms:
@@ -127,7 +118,7 @@ class AutoCommit:
         for cursor in self.cursors.values():
             one = wanted.get(_key(cursor))
             if one is not None and cursor.position is not None:
-                self._asked[_key(cursor)] = _Asked(one.offset, cursor.position, cursor.drops)
+                self._asked[_key(cursor)] = _Asked(one.offset, cursor.position)
 
     def _note_done(self, offsets: Sequence[CommittedOffset]) -> None:
         with self._lock:

@@ -77,6 +77,7 @@ class Commits(Positions):
         membership = self._of_group("commit")
         with self._guard:
             wanted, foreign = self._split(self._wanted(message, offsets), membership.subscribed)
+            self._reader.last.committed({(topic, one.partition): one.offset for topic, one in wanted})
             if asynchronous:
                 future = membership.committer.commit_later([offset for _, offset in wanted])
                 return _failed(foreign) if foreign else future
