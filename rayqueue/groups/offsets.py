@@ -35,7 +35,7 @@ def commit(around: Surroundings, request: OffsetCommitRequest, wall_ms: int) -> 
     Raises:
         UnknownMember, StaleMemberEpoch, GroupNotEmpty, InvalidGroup: all of them are refused.
     """
-    check_ids(request.group_id)
+    check_ids(request.group_id, request.committer_id or "-")
     group = around.state.groups.get(request.group_id)
     holding = _holding(group, request)
     records: list[Record] = []
@@ -47,7 +47,7 @@ def commit(around: Surroundings, request: OffsetCommitRequest, wall_ms: int) -> 
             errors[place], messages[place] = type(problem).__name__, str(problem)
         elif group is None or not _came_late(group, request, one):
             key = OffsetKey(request.group_id, one.topic_id, one.partition)
-            value = Offset(one.offset, one.leader_epoch, one.metadata, wall_ms, request.member_id, request.number)
+            value = Offset(one.offset, one.leader_epoch, one.metadata, wall_ms, _committer(request), request.number)
             records.append((key, value))
     return Result(records, OffsetCommitResponse(errors, messages))
 
@@ -105,12 +105,16 @@ def _problem(
     return None
 
 
+def _committer(request: OffsetCommitRequest) -> str:
+    return request.member_id or request.committer_id
+
+
 def _came_late(group: GroupState, request: OffsetCommitRequest, one: CommittedOffset) -> bool:
-    """Whether a later commit of the same member is in place already: then this one succeeds, but changes nothing."""
-    if not request.number or not request.member_id:
+    """Whether a later commit of the same consumer is in place already: then this one succeeds, but changes nothing."""
+    if not request.number or not _committer(request):
         return False
     last = group.offsets.get(GroupPartition(one.topic_id, one.partition))
-    return last is not None and last.member_id == request.member_id and request.number < last.number
+    return last is not None and last.committer_id == _committer(request) and request.number < last.number
 
 
 def fetch(around: Surroundings, request: OffsetFetchRequest) -> OffsetFetchResponse:

@@ -164,14 +164,15 @@ class Offset(msgspec.Struct, array_like=True, frozen=True):
     """A committed offset (`CommittedOffset`).
 
     Attributes:
-        member_id, number: of the commit: one of the same member with a lower number came late, and is passed over.
+        committer_id, number: of the commit (a member's id is its committer id): one of the same committer with a lower
+            number came late, and is passed over.
     """
 
     offset: int
     leader_epoch: int
     metadata: str
     commit_ms: int
-    member_id: str = ""
+    committer_id: str = ""
     number: int = 0
 
 

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, PartitionNotOwned
 from rayqueue.types import TopicPartition
@@ -247,3 +248,16 @@ def test_only_a_seek_sets_a_commit_back(world: World) -> None:
         take(consumer, 1)
         raise RuntimeError
     assert world.consumer(group_id=group).committed((topic, 0)) == 2, "the user went back"
+
+
+def test_a_late_try_of_who_is_no_member_sets_nothing_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    place, group = (world.topic(), 0), group_name()
+    call, sent = CoordinatorCalls.call, []
+    monkeypatch.setattr(CoordinatorCalls, "call", lambda *arguments: sent.append(arguments) or call(*arguments))
+    consumer = world.consumer(group_id=group)
+    consumer.commit(offsets={place: 5})
+    consumer.commit(offsets={place: 10})
+    call(*sent[0])
+    assert consumer.committed(place) == 10
+    world.consumer(group_id=group).commit(offsets={place: 2})
+    assert consumer.committed(place) == 2, "another consumer counts for itself"

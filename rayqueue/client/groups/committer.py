@@ -49,6 +49,7 @@ class Committer:
     """Commits and reads a group's offsets.
 
     Args:
+        committer_id: names this consumer while it is no member, so that its commits keep their order then, too.
         standing: gives the present one. A commit keeps the standing of the moment at which it was asked for, however
             often it is tried: a partition that was lost and given back since may have been read by another member in
             between.
@@ -62,11 +63,13 @@ class Committer:
         self,
         calls: CoordinatorCalls,
         group_id: str,
+        committer_id: str,
         standing: Callable[[], Standing],
         timeout_s: float,
     ) -> None:
         self._calls = calls
         self._group_id = group_id
+        self._committer_id = committer_id
         self._standing = standing
         self._timeout_s = timeout_s
         self.on_asked: Callable[[Sequence[CommittedOffset]], None] = _unheard
@@ -122,7 +125,8 @@ class Committer:
     ) -> dict[_Key, RayQueueError]:
         """Gives what went wrong, by partition; in the order of the offsets."""
         number = next(self._numbers)
-        request = OffsetCommitRequest(self._group_id, standing.member_id, standing.epoch, list(offsets), number)
+        own_id = "" if standing.member_id else self._committer_id
+        request = OffsetCommitRequest(self._group_id, standing.member_id, standing.epoch, list(offsets), number, own_id)
         response = self._calls.call("offset_commit", request, OffsetCommitResponse, timeout_s)
         self.on_done([one for one, error in zip(offsets, response.errors, strict=True) if not error])
         return {

@@ -51,7 +51,9 @@ class Membership:
             every_ms = min(every_ms, config.auto_commit_interval_ms)
         chores = (Nudge(wake, every_ms, now), self.polls, self.waiting)
         self.session = self.polls.session = self.waiting.session = GroupSession(client, self.member, wake, chores)
-        self.committer = Committer(calls(), self.group_id, self.standing, config.request_timeout_ms / 1000)
+        self.committer = Committer(
+            calls(), self.group_id, self.member.member_id, self.standing, config.request_timeout_ms / 1000
+        )
         self.auto = AutoCommit(self.committer, config.enable_auto_commit, config.auto_commit_interval_ms, now)
         self.auto.cursors = engine.machine.cursors
 

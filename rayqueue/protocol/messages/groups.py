@@ -112,8 +112,9 @@ class OffsetCommitRequest(msgspec.Struct, array_like=True):
 
     Attributes:
         member_epoch: that under which the member held the partitions.
-        number: rises with each request of a member, also when it says one again: a request that was given up and
-            arrives after a later one (by a connection that broke) must not set its offsets back. 0: not counted.
+        number: rises with each commit of a consumer: a try that was given up and arrives after a later commit (by a
+            connection that broke) must not set its offsets back. 0: not counted.
+        committer_id: whose numbers they are, where there is no member_id. "": they are not counted then.
     """
 
     group_id: str
@@ -121,6 +122,7 @@ class OffsetCommitRequest(msgspec.Struct, array_like=True):
     member_epoch: int
     offsets: list[CommittedOffset]
     number: int = 0
+    committer_id: str = ""
 
 
 class OffsetCommitResponse(msgspec.Struct, array_like=True):

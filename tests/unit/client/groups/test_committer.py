@@ -69,7 +69,7 @@ class Desk:
     def __init__(self) -> None:
         self.calls = FakeCalls()
         self.standing = Standing("m", 3)
-        self.committer = Committer(self.calls, "g", lambda: self.standing, WAIT_S)  # type: ignore[arg-type]
+        self.committer = Committer(self.calls, "g", "m", lambda: self.standing, WAIT_S)  # type: ignore[arg-type]
 
 
 def at(offset: int, partition: int = 0) -> CommittedOffset:
@@ -137,7 +137,7 @@ def test_closing_waits_for_what_was_asked_for_and_takes_no_more() -> None:
 
 def test_before_a_partition_is_given_up_what_was_asked_for_is_waited_for() -> None:
     desk = Desk()
-    desk.committer = Committer(desk.calls, "g", lambda: desk.standing, 10 * WAIT_S)  # type: ignore[arg-type]
+    desk.committer = Committer(desk.calls, "g", "m", lambda: desk.standing, 10 * WAIT_S)  # type: ignore[arg-type]
     desk.calls.gate.clear()
     first = desk.committer.commit_later([at(1)])
     assert desk.calls.reached.acquire(timeout=WAIT_S)
@@ -191,7 +191,7 @@ def test_a_commit_that_waits_for_others_has_a_time_limit() -> None:
 
 def test_closing_fails_what_is_not_done_in_time_and_ends_the_thread() -> None:
     desk = Desk()
-    desk.committer = Committer(desk.calls, "g", lambda: desk.standing, 0.1)  # type: ignore[arg-type]
+    desk.committer = Committer(desk.calls, "g", "m", lambda: desk.standing, 0.1)  # type: ignore[arg-type]
     desk.calls.gate.clear()
     first = desk.committer.commit_later([at(1)])
     assert desk.calls.reached.acquire(timeout=WAIT_S)
