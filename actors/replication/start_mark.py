@@ -107,6 +107,7 @@ class StartMark:
         self.before: list[str] | None = []
         self.taken = ""
         self.recovered = False
+        self._unclean: bool | None = None  # of this start; None before `begin`
         self._mark: Mark | None = None  # as this process has written it
 
     def begin(self, incarnation: str) -> bool:
@@ -120,6 +121,16 @@ class StartMark:
         device = os.stat(self._root).st_dev
         present, self._older = self._layouts()
         self._path = present.mark(self._slot)
+        if self._unclean is None:  # a start that is tried again would read its own mark
+            self._unclean = self._read_predecessor(boot_id, device)
+        processes = [*(self.before or []), incarnation][-PROCESSES_MAX:]
+        self._write(Mark(boot_id, device, False, self._unclean, self.recovered, processes, self.taken))
+        if self._mark is not None and all(present.mark(slot).exists() for slot in range(self._pool_size)):
+            self._forget_older()
+        return self._unclean
+
+    def _read_predecessor(self, boot_id: str, device: int) -> bool:
+        """Sets the attributes from the marks of the processes before; returns whether this start is unclean."""
         unclean = True
         try:
             mine = read_json(self._path, Mark)
@@ -132,11 +143,6 @@ class StartMark:
         except StorageError as error:
             log.warning("it is not known how the process before ended: %s", error)
             self.before = None
-        earlier = [one for one in self.before or [] if one != incarnation]  # a start may be tried several times
-        processes = [*earlier, incarnation][-PROCESSES_MAX:]
-        self._write(Mark(boot_id, device, False, unclean, self.recovered, processes, self.taken))
-        if self._mark is not None and all(present.mark(slot).exists() for slot in range(self._pool_size)):
-            self._forget_older()
         return unclean
 
     def _layouts(self) -> tuple[_Layout, list[_Layout]]:
@@ -244,6 +250,6 @@ class StartMark:
 
 
 def _is_lost(mark: Mark, boot_id: str, device: int) -> bool:
-    """Whether something may be of what the mark's process had written."""
+    """Whether something may be lost of what the mark's process had written."""
     same = bool(boot_id) and (mark.boot_id, mark.device) == (boot_id, device)
     return mark.unclean or not (same or mark.stopped)

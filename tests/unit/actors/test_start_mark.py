@@ -108,7 +108,16 @@ def test_a_start_that_is_tried_again_and_again_is_one_process(machine: Machine) 
     process = machine.process()
     for _ in range(PROCESSES_MAX + 1):
         process.begin("again")
-    assert process.before == ["i", "again"]
+    assert process.before == ["i"]
+    assert machine.mark is not None and machine.mark.processes == ["i", "again"]
+
+
+def test_a_start_that_is_tried_again_does_not_take_its_own_mark_for_the_one_before(machine: Machine) -> None:
+    (machine.root / FIRST).write_text("damaged")
+    process = machine.process()
+    for _ in range(2):
+        assert process.begin("x") is True
+        assert process.before is None
 
 
 def test_a_process_that_stopped_in_order_has_lost_nothing(machine: Machine) -> None:
