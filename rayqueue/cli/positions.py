@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime
 
 import click
 
+from rayqueue.client.times import epoch_ms
 from rayqueue.errors import OffsetOutOfRange
 from rayqueue.types import Watermarks
 
@@ -112,4 +113,4 @@ def parse_time(text: str) -> int:
         raise click.BadParameter(
             f"{text!r} is no time: 2026-01-31, 2026-01-31T12:00, 2026-01-31T12:00:00Z, or ms since 1970"
         ) from None
-    return round((moment if moment.tzinfo else moment.astimezone()).astimezone(timezone.utc).timestamp() * 1000)
+    return epoch_ms(moment)

@@ -7,6 +7,7 @@ from datetime import datetime
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
+from rayqueue.client.times import epoch_ms
 from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import INT64_MAX, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
@@ -153,7 +154,7 @@ def timestamp_ms(when: Any) -> int:
     Raises:
         ConfigError: it is neither, or before the epoch.
     """
-    ms = round(when.timestamp() * 1000) if isinstance(when, datetime) else whole(when)
+    ms = epoch_ms(when) if isinstance(when, datetime) else whole(when)
     if ms is None or ms < 0:
         raise ConfigError(f"a time is a datetime or whole ms since the epoch, not {when!r}")
     return ms

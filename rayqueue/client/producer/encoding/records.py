@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Any
 
 import numpy as np
 
 from rayqueue.client.producer.encoding.serializers import to_bytes
-from rayqueue.client.producer.encoding.values import instant
+from rayqueue.client.times import epoch_ms
 from rayqueue.errors import SerializationError
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
 Headers = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 # Between 2001 and 2286 if they are seconds. As ms they are all in the first months of 1970.
 _LIKELY_SECONDS = range(10**9, 10**10)
 
@@ -32,8 +31,7 @@ def timestamp_ms(timestamp: Any) -> int:
     """
     if isinstance(timestamp, datetime):
         try:
-            at = instant(timestamp) - _EPOCH
-            ms = (int(at.days) * 86_400 + at.seconds) * 1000 + at.microseconds // 1000
+            ms = epoch_ms(timestamp)
         except (OverflowError, ValueError, OSError) as error:  # OSError: the platform's clock has no such year
             raise SerializationError(f"timestamp {timestamp} is not between 1970 and 2255 ({error})") from error
     elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, bool):

@@ -7,12 +7,14 @@ struct does not have, and takes a datetime without a zone for UTC, where Python 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import date, datetime, time, timedelta
 from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+
+from rayqueue.client.times import instant
 
 Convert = Callable[[Any], Any]
 
@@ -34,19 +36,6 @@ def exact_array(values: Sequence[Any], kind: pa.DataType | None) -> pa.Array:
     if convert is not None:
         values = [None if value is None else convert(value) for value in values]
     return pa.array(values, kind)
-
-
-def instant(value: datetime) -> datetime:
-    """The datetime with its zone: local time if it has none, but UTC for pandas' (as the `timestamp()` of both says).
-
-    Raises:
-        OverflowError, ValueError: the year is out of the platform's range.
-    """
-    if value.tzinfo is not None:
-        return value
-    localize = getattr(value, "tz_localize", None)
-    made: datetime = value.astimezone(timezone.utc) if localize is None else localize("UTC")
-    return made
 
 
 @lru_cache(maxsize=1024)
