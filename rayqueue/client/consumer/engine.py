@@ -21,12 +21,12 @@ from rayqueue.client.consumer.inbox import (
     Closed,
     CommittedCame,
     Event,
-    GroupNews,
     Inbox,
     MetadataCame,
     OffsetsCame,
     Opened,
     Received,
+    WakeUp,
 )
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.client.consumer.read_ahead import Ahead
@@ -157,7 +157,7 @@ class Engine:
                 handler = None if self.on_committed is None else self.on_committed()
                 if handler is not None:
                     handler(number, committed)
-            case GroupNews():
+            case WakeUp():
                 pass  # it only has the reader look around
 
     def _perform(self, effect: Effect) -> None:

@@ -64,11 +64,11 @@ class CommittedCame(NamedTuple):
     answer: list[CommittedOffset] | RayQueueError
 
 
-class GroupNews(NamedTuple):
-    """There is something for the reader to look at: of its group, or a commit that is due."""
+class WakeUp(NamedTuple):
+    """There is something for the reader to look at: news of its group, a commit that is due, or a wish to stop."""
 
 
-Event = Opened | Closed | Received | MetadataCame | OffsetsCame | CommittedCame | GroupNews
+Event = Opened | Closed | Received | MetadataCame | OffsetsCame | CommittedCame | WakeUp
 
 
 # A look at the streams is a system call or two; records that are in hand are given out in between.
@@ -183,9 +183,9 @@ class Inbox:
 
 
 def _joined(last: Event, event: Event) -> bool:
-    """Joins a message without data to the one before it, if that one has none either; and news of the group."""
-    if isinstance(event, GroupNews):
-        return isinstance(last, GroupNews)
+    """Joins a message without data to the one before it, if that one has none either; and a wake-up to another."""
+    if isinstance(event, WakeUp):
+        return isinstance(last, WakeUp)
     if not (isinstance(event, Received) and isinstance(last, Received) and last.stream is event.stream):
         return False
     if event.rows or last.rows or any(part.error for part in event.response.parts):

@@ -15,7 +15,7 @@ from rayqueue.client.consumer.core.hand_out import HandOut
 from rayqueue.client.consumer.deserializers import deserializer
 from rayqueue.client.consumer.engine import Engine
 from rayqueue.client.consumer.guard import Guard
-from rayqueue.client.consumer.inbox import GroupNews
+from rayqueue.client.consumer.inbox import WakeUp
 from rayqueue.client.consumer.layout import DEFAULT_TABLE_SCHEMA, TopicLayout
 from rayqueue.client.consumer.rows import Rows, rows_of
 from rayqueue.client.consumer.tables import Stretch, TableBuilder
@@ -222,7 +222,7 @@ class Reader:
     def interrupt(self, error: RayQueueError) -> None:
         """Makes the present call raise `error`, even if it waits; without one, the next call. From any thread."""
         self._kept_error = error
-        self._inbox.put(GroupNews())
+        self._inbox.put(WakeUp())
 
     # --- waiting -----------------------------------------------------------------------------------------------
 

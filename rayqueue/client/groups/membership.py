@@ -7,7 +7,7 @@ import uuid
 
 from rayqueue.client.consumer.core.fetcher import COMMITTED
 from rayqueue.client.consumer.engine import Engine
-from rayqueue.client.consumer.inbox import GroupNews
+from rayqueue.client.consumer.inbox import WakeUp
 from rayqueue.client.groups.auto_commit import AutoCommit
 from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.client.groups.committer import Committer, Standing
@@ -35,7 +35,7 @@ class Membership:
         self.member = _member(engine)
 
         def wake() -> None:
-            inbox.put(GroupNews())
+            inbox.put(WakeUp())
 
         now = now_ms()
         self.polls = PollWatch(
