@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from rayqueue.client.arguments import timeout_of
+from rayqueue.client.producer.batches import Destination
 from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Chunk
 from rayqueue.client.producer.encoding.dicts import Encoding
 from rayqueue.client.producer.encoding.records import Headers, header_pairs, timestamp_ms
@@ -258,16 +259,16 @@ class Producer:
             raise
         return pipeline.add_table(state, batch, *self._routes(state, batch))
 
-    def _routes(self, topic: ProducerTopic, batch: Any) -> tuple[list[int] | None, Any]:
+    def _routes(self, topic: ProducerTopic, batch: Any) -> tuple[Destination | None, Any]:
         """Where the rows of a table go: `whole` and `explicit` of its pieces."""
         keyed = (
             topic.route_column is not None
             and batch.column(batch.schema.get_field_index(topic.route_column)).null_count < batch.num_rows
         )
         if topic.function is None:
-            return (None if keyed and topic.partitioner.uses_keys else []), None
+            return (None if keyed and topic.partitioner.uses_keys else Destination()), None
         if not keyed:
-            return [call_partitioner(topic, None)], None
+            return Destination(call_partitioner(topic, None)), None
         keys = batch.column(batch.schema.get_field_index(topic.route_column)).to_pylist()
         explicit = np.array([call_partitioner(topic, key) for key in keys], dtype=np.int64)
         return None, explicit

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from rayqueue.channels.data_channel import DataChannel
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders
+from rayqueue.client.producer.batches import Destination
 from rayqueue.client.producer.core.sequences import Identity
 from rayqueue.client.producer.future import BatchFuture
 from rayqueue.client.producer.pipeline import Pipeline
@@ -278,7 +279,7 @@ class _Attempt:
     def _send(self, topic: ProducerTopic, routing: Routing, table: Any) -> int:
         batch = topic.fit(table, self._target.key_column)
         for rows, partition, partitions in routing.route(batch):
-            whole = None if partition is None else [partition]
+            whole = None if partition is None else Destination(partition)
             self._sent.append(self._pipeline.add_table(topic, rows, whole, partitions))
             self._take_acks()
         return batch.num_rows

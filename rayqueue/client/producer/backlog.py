@@ -48,7 +48,7 @@ class Backlog:
             Empty when there is nothing, or no room for what is first.
         """
         for topic, queue in self._topics.items():
-            if _partition(queue[0]) is None or roomy(topic):
+            if _choose_partition(queue[0]) is None or roomy(topic):
                 run = _run(queue, limit)
                 del self._topics[topic]
                 if queue:
@@ -66,14 +66,14 @@ class Backlog:
 def _run(queue: deque[Work], limit: int) -> list[Work]:
     first = queue.popleft()
     run: list[Work] = [first]
-    partition = _partition(first)
+    partition = _choose_partition(first)
     if partition is None or not isinstance(first, TablePiece):
         return run
     size = first.reserved
     passed: list[Work] = []
     while queue and len(passed) < _LOOK_AHEAD:
         piece = queue[0]
-        its = _partition(piece)
+        its = _choose_partition(piece)
         if its is None or not isinstance(piece, TablePiece):
             break  # it may have rows for this partition, which must not be overtaken
         if its == partition:
@@ -87,15 +87,6 @@ def _run(queue: deque[Work], limit: int) -> list[Work]:
     return run
 
 
-def _partition(item: Work) -> int | None:
-    """Where all rows of a piece go, if they stay together."""
-    if not isinstance(item, TablePiece) or item.batch is None:
-        return None
-    topic = item.topic
-    if topic.partitions == 1:
-        return 0
-    if item.whole is None:
-        return None
-    if not item.whole:
-        item.whole.append(topic.partitioner.whole(topic.partitions, topic.available))
-    return item.whole[0]
+def _choose_partition(item: Work) -> int | None:
+    """Where all rows of a piece go; None: it is no piece whose rows stay together."""
+    return item.choose_partition() if isinstance(item, TablePiece) and item.batch is not None else None

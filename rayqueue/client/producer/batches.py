@@ -36,12 +36,31 @@ _END_OF_STREAM = 8  # bytes
 KEYED_MAX = 64
 
 
+class Destination:
+    """The one partition of a table whose rows stay together; all pieces of the table share it.
+
+    Args:
+        partition: None: the topic's next in turn, when the first piece is about to be sent.
+    """
+
+    __slots__ = ("_partition",)
+
+    def __init__(self, partition: int | None = None) -> None:
+        self._partition = partition
+
+    def choose(self, topic: ProducerTopic) -> int:
+        """The partition. Only the first call takes a turn of the topic's partitioner."""
+        if self._partition is None:
+            self._partition = topic.partitioner.whole(topic.partitions, topic.available)
+        return self._partition
+
+
 class TablePiece(NamedTuple):
     """Part of a `produce_batch` call: rows with the log schema.
 
     Attributes:
         batch: None ends a call that was cut short.
-        whole: [the partition] of a call whose rows stay together, empty until the first piece got one; None: by key.
+        whole: where all rows go; None: each by its key, or by `explicit`.
         explicit: int64 a row, what the caller's own partitioner chose; None: no such.
         reserved: bytes of buffer.memory. last: no more pieces follow.
     """
@@ -49,11 +68,17 @@ class TablePiece(NamedTuple):
     topic: ProducerTopic
     receipt: Receipt
     batch: pa.RecordBatch | None
-    whole: list[int] | None
+    whole: Destination | None
     explicit: npt.NDArray[np.int64] | None
     reserved: int
     last: bool
     opened_ms: float
+
+    def choose_partition(self) -> int | None:
+        """The partition for all its rows (`Destination.choose`); None: they are split."""
+        if self.whole is not None:
+            return self.whole.choose(self.topic)
+        return 0 if self.topic.partitions == 1 else None
 
 
 def seal(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None = None) -> tuple[pa.Buffer, int]:
@@ -258,7 +283,7 @@ def pieces_to_batches(
     if len(run) == 1:
         return piece_to_batches(run[0], batch_size, deadline_ms, memory_of)
     topic = run[0].topic
-    partition = run[0].whole[0] if run[0].whole else 0  # else there is but one
+    partition = run[0].choose_partition() or 0  # None: the topic has had only one until just now
     tables = [piece.batch for piece in run if piece.batch is not None]
     parts = [
         Part(piece.receipt, partition, range(table.num_rows), piece.reserved)
@@ -295,12 +320,9 @@ def piece_to_batches(
 
 def _table_routes(piece: TablePiece, table: pa.RecordBatch) -> list[tuple[int, Rows]]:
     topic = piece.topic
-    if topic.partitions == 1:
-        return [(0, range(table.num_rows))]
-    if piece.whole is not None:
-        if not piece.whole:
-            piece.whole.append(topic.partitioner.whole(topic.partitions, topic.available))
-        return [(piece.whole[0], range(table.num_rows))]
+    partition = piece.choose_partition()
+    if partition is not None:
+        return [(partition, range(table.num_rows))]
     if piece.explicit is not None:
         return topic.partitioner.route(table.num_rows, topic.partitions, topic.available, explicit=piece.explicit)
     hashes, keyed = _hashes(topic, table)

@@ -20,7 +20,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.producer.batches import TablePiece
+from rayqueue.client.producer.batches import Destination, TablePiece
 from rayqueue.client.producer.buffer import Buffer
 from rayqueue.client.producer.callbacks import CallbackThread
 from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Chunk
@@ -185,7 +185,7 @@ class Pipeline:
         self,
         topic: ProducerTopic,
         batch: pa.RecordBatch,
-        whole: list[int] | None = None,
+        whole: Destination | None = None,
         explicit: npt.NDArray[np.int64] | None = None,
     ) -> BatchFuture:
         """Sends rows with the topic's log schema, behind all that was produced before.
@@ -209,6 +209,7 @@ class Pipeline:
                 reserved = min(piece.nbytes + RECORD_OVERHEAD, buffer.memory.limit)
                 chosen = None if explicit is None else explicit[start : start + piece.num_rows]
                 with buffer.lock:
+                    buffer.check_open()  # another thread may have closed the producer while the table was fitted
                     buffer.reserve(reserved, bounded=start == 0)
                     buffer.memory.take(reserved)
                     buffer.accumulator.close(topic)  # rows produced before stay before

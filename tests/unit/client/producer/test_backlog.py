@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue.client.producer.backlog import Backlog
-from rayqueue.client.producer.batches import TablePiece, pieces_to_batches
+from rayqueue.client.producer.batches import Destination, TablePiece, pieces_to_batches
 from rayqueue.client.producer.future import BatchFuture, Receipt
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
@@ -17,14 +17,14 @@ LIMIT = 1000
 
 
 def piece(
-    topic: ProducerTopic, number: int, count: int = 3, reserved: int = 100, whole: list[int] | None = None
+    topic: ProducerTopic, number: int, count: int = 3, reserved: int = 100, whole: int | None = None
 ) -> TablePiece:
     values = [b"%d-%d" % (number, i) for i in range(count)]
     columns = [pa.nulls(count, pa.binary()), pa.array(values, pa.binary()), pa.nulls(count, DEFAULT_SCHEMA[2].type)]
     times = pa.array([1000 + number] * count).cast(DEFAULT_SCHEMA[3].type)
     batch = pa.RecordBatch.from_arrays([*columns, times], schema=DEFAULT_SCHEMA)
     receipt = Receipt("t", lambda pairs: None, together=True)
-    return TablePiece(topic, receipt, batch, [] if whole is None else whole, None, reserved, True, 0.0)
+    return TablePiece(topic, receipt, batch, Destination(whole), None, reserved, True, 0.0)
 
 
 def taken(backlog: Backlog, limit: int = LIMIT) -> list[list[Any]]:
@@ -53,7 +53,7 @@ def test_a_chunk_keeps_its_place_between_pieces() -> None:
 
 def test_pieces_of_one_partition_are_found_behind_those_of_others_and_stay_in_order() -> None:
     topic = make_topic(partitions=2)
-    items = [piece(topic, number, whole=[number % 2]) for number in range(6)]
+    items = [piece(topic, number, whole=number % 2) for number in range(6)]
     backlog = Backlog()
     backlog.extend(items)
     assert taken(backlog, limit=250) == [[items[0], items[2]], [items[1], items[3]], [items[4]], [items[5]]]
@@ -62,7 +62,7 @@ def test_pieces_of_one_partition_are_found_behind_those_of_others_and_stay_in_or
 def test_a_keyed_piece_is_passed_by_nobody() -> None:
     topic = make_topic(partitions=2)
     keyed = piece(topic, 1)._replace(whole=None)
-    items = [piece(topic, 0, whole=[0]), keyed, piece(topic, 2, whole=[0])]
+    items = [piece(topic, 0, whole=0), keyed, piece(topic, 2, whole=0)]
     backlog = Backlog()
     backlog.extend(items)
     assert taken(backlog) == [[item] for item in items]

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.producer.batches import TablePiece, chunk_to_batches, piece_to_batches, seal
+from rayqueue.client.producer.batches import Destination, TablePiece, chunk_to_batches, piece_to_batches, seal
 from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Accumulator, Chunk
 from rayqueue.client.producer.core.lanes import Batch, Lane
 from rayqueue.client.producer.core.partitioner import Partitioner
@@ -173,7 +173,7 @@ def test_the_topics_compression_goes_before_the_producers() -> None:
 
 
 def _piece(
-    topic: ProducerTopic, receipt: Receipt, count: int, whole: list[int] | None, last: bool = True
+    topic: ProducerTopic, receipt: Receipt, count: int, whole: Destination | None, last: bool = True
 ) -> TablePiece:
     columns = [
         pa.array([b"k%d" % i for i in range(count)]), pa.array([b"%d" % i for i in range(count)]),
@@ -195,7 +195,7 @@ def test_a_keyed_table_is_split_by_its_keys() -> None:
 def test_an_unkeyed_table_stays_together_over_its_pieces_and_the_next_takes_the_next_turn() -> None:
     topic = make_topic(3)
     for expected in (0, 1, 2, 0):
-        whole: list[int] = []
+        whole = Destination()
         receipt = Receipt("t", lambda pairs: None, together=True)
         pieces = [_piece(topic, receipt, 5, whole, last=False), _piece(topic, receipt, 5, whole)]
         found = [batch.lane.partition for piece in pieces for batch in piece_to_batches(piece, 1 << 20, 0.0)]

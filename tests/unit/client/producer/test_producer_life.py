@@ -12,6 +12,7 @@ import pytest
 
 from rayqueue.client.producer import transport
 from rayqueue.client.producer.backlog import Backlog
+from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.errors import (
     DeliveryTimeout,
     NotEnoughReplicas,
@@ -44,6 +45,20 @@ def test_a_producer_whose_sender_fails_says_so_and_can_still_be_closed(
         assert not cluster.links[0].closed
         assert producer.close() == 0
         assert cluster.links[0].closed
+
+
+def test_a_table_is_refused_when_the_producer_is_closed_while_it_is_fitted(
+    producer: Producer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fit = ProducerTopic.fit
+
+    def close_and_fit(*arguments: Any) -> Any:
+        producer.close()
+        return fit(*arguments)
+
+    monkeypatch.setattr(ProducerTopic, "fit", close_and_fit)
+    with pytest.raises(RayQueueError, match="this producer is closed"):
+        producer.produce_batch("t", [{"value": b"1"}])
 
 
 # --- faults -----------------------------------------------------------------------------------------------------------
