@@ -20,7 +20,7 @@ def check(seed: int) -> None:
     assert len(result.faults) >= FAULTS and operations >= OPERATIONS
 
 
-@pytest.mark.parametrize("first", slow_but((0, SEEDS_A_TEST), range(0, 40, SEEDS_A_TEST)))
+@pytest.mark.parametrize("first", slow_but((0, SEEDS_A_TEST), range(0, 300, SEEDS_A_TEST)))
 def test_whatever_happens_nothing_acked_is_lost_and_all_converges(first: int) -> None:
     for seed in range(first, first + SEEDS_A_TEST):
         check(seed)
