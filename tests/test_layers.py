@@ -16,7 +16,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 
-BASE = ("rayqueue.types", "rayqueue.errors")
+BASE = ("rayqueue.types", "rayqueue.errors", "rayqueue.backoff")
 CONFIG = (*BASE, "rayqueue.config")
 PROTOCOL = (*CONFIG, "rayqueue.protocol")
 PURE = (*CONFIG, "rayqueue.protocol.messages", "rayqueue.protocol.batch_header")
@@ -32,6 +32,7 @@ CLIENT_OUTSIDE |= {"typing_extensions"}  # under TYPE_CHECKING: it is no depende
 ALLOWED: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "rayqueue.types": (("rayqueue.errors",), set()),
     "rayqueue.errors": ((), set()),
+    "rayqueue.backoff": ((), set()),
     "rayqueue.validation": ((), set()),
     "rayqueue.config": (CONFIG, set()),
     "rayqueue.protocol": (PROTOCOL, {"google_crc32c", "msgspec", "numpy", "pyarrow"}),

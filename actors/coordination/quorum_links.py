@@ -14,6 +14,7 @@ from collections.abc import Callable
 import msgspec
 
 from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.backoff import doubled
 from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.coordination.quorum.events import PeerLost
 from rayqueue.coordination.quorum.messages import AnyMessage, Voter, decode_message, encode
@@ -99,7 +100,7 @@ class QuorumLink:
             except RayQueueError as error:
                 log.debug("%r: %s", self, error)
                 attempt += 1
-                self._pause(min(RETRY_MAX_S, RETRY_S * 2**attempt))
+                self._pause(doubled(RETRY_S, attempt, RETRY_MAX_S))
                 continue
             attempt = 0
             self._send_all(exchange)

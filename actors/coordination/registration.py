@@ -8,6 +8,7 @@ from typing import Protocol
 
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
+from rayqueue.backoff import doubled
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import ProcessReplaced, RayQueueError
 from rayqueue.protocol.messages.processes import RegisterCoordinator, Registered
@@ -83,7 +84,7 @@ class CoordinatorRegistration:
             else:
                 attempt += 1
             with self._changed:  # what was taken has still to come by the log
-                wait = min(RETRY_MAX_S, RETRY_S * 2 ** min(attempt, 8))
+                wait = doubled(RETRY_S, attempt, RETRY_MAX_S)
                 self._changed.wait_for(lambda: self._stopping or self._registered, wait)
 
     def _register(self, request: RegisterCoordinator) -> bool:

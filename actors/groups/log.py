@@ -31,6 +31,7 @@ from rayqueue.actors.driver import boot_ms, wall_ms
 from rayqueue.actors.groups.batches import Encoded, Latest, encode_batch
 from rayqueue.actors.groups.places import Place
 from rayqueue.actors.groups.reading import Reading
+from rayqueue.backoff import doubled
 from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.errors import ProtocolError, RayQueueError, from_wire
 from rayqueue.groups.records import Owner, OwnerKey, decode_record, encode_record, owner_record
@@ -168,7 +169,7 @@ class ShardLog:
                 self._lost(self, reason)
             except RayQueueError as error:
                 log.debug("%r: %s", self, error)  # the actor stops
-            self._stopping.wait(min(RETRY_MAX_S, RETRY_S * 2 ** min(tries, 10)))
+            self._stopping.wait(doubled(RETRY_S, tries, RETRY_MAX_S))
 
     def _own(self) -> None:
         """From taking over to the end of what was taken over, which is a RayQueueError."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import OPEN_TIMEOUT_S, open_exchange
+from rayqueue.backoff import doubled
 from rayqueue.channels.data_channel import Exchange
 from rayqueue.errors import RayQueueError, RequestTimeout
 from rayqueue.protocol import codec
@@ -75,7 +76,7 @@ class Attending:
             else:
                 attempt = 0
                 self._attend(address, exchange)
-            self._stopping.wait(min(RETRY_MAX_S, RETRY_S * 2 ** min(attempt, 10)))
+            self._stopping.wait(doubled(RETRY_S, attempt, RETRY_MAX_S))
 
     def _is_wanted(self, address: Address) -> bool:
         with self._lock:

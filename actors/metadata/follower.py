@@ -18,6 +18,7 @@ from rayqueue.actors.metadata.attending import Attending
 from rayqueue.actors.metadata.beats import Beats
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import OPEN_TIMEOUT_S, open_exchange
+from rayqueue.backoff import doubled
 from rayqueue.channels.data_channel import Exchange
 from rayqueue.coordination.records import Record, decode_record
 from rayqueue.coordination.state import ClusterState
@@ -148,7 +149,7 @@ class MetadataFollower:
             served = any(self._follow(address) for address in self._addresses.candidates())
             attempt = 0 if served else attempt + 1
             # After a stream that served, the next one is opened at once: without one this process counts as gone.
-            wait = min(RETRY_MAX_S, RETRY_S * 2 ** min(attempt, 10)) if attempt else AGAIN_S
+            wait = doubled(RETRY_S, attempt, RETRY_MAX_S) if attempt else AGAIN_S
             self._successor.wait(wait * self._random.uniform(0.8, 1.2))
             self._successor.clear()
 

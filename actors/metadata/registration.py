@@ -15,6 +15,7 @@ from rayqueue.actors.metadata.follower import MetadataFollower
 from rayqueue.actors.options import BrokerOptions
 from rayqueue.actors.processes.ports import until_it_listens
 from rayqueue.actors.processes.progress import Progress
+from rayqueue.backoff import doubled
 from rayqueue.coordination.records import Record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import ProcessReplaced, RayQueueError
@@ -127,7 +128,7 @@ class Registration:
                 else:
                     progress.failed(error)
                 attempt += 1
-                self._stopping.wait(min(REGISTER_RETRY_MAX_S, REGISTER_RETRY_S * 2**attempt))
+                self._stopping.wait(doubled(REGISTER_RETRY_S, attempt, REGISTER_RETRY_MAX_S))
         return False
 
     def send(self, action: str, request: object) -> int:

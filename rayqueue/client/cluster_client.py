@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from rayqueue.backoff import doubled
 from rayqueue.channels.addresses import parse_addresses
 from rayqueue.channels.data_channel import DataChannel
 from rayqueue.channels.flight_channel import Channel, check_fork
@@ -135,7 +136,7 @@ class ClusterClient:
 
     def backoff(self, attempt: int) -> float:
         """Seconds to wait before try number `attempt` + 1: doubled each time, with a fifth of jitter (KIP-580)."""
-        base = min(self._config.retry_backoff_max_ms, self._config.retry_backoff_ms * 2 ** min(attempt, 20))
+        base = doubled(self._config.retry_backoff_ms, attempt, self._config.retry_backoff_max_ms)
         return base * self._random.uniform(0.8, 1.2) / 1000
 
     def retry(self, call: Callable[[float], T], timeout_s: float | None = None) -> T:

@@ -50,3 +50,15 @@ def test_a_process_that_has_no_thread_left_for_a_while_is_heard_again(monkeypatc
     finally:
         links.stop()
         server.shutdown()
+
+
+def test_a_peer_is_still_tried_after_thousands_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(quorum_links.QuorumLink, "_pause", lambda _, seconds: pauses.append(seconds))
+    links = QuorumLinks(ME, "c", None, lambda _: None, lambda _: None)
+    try:
+        links.send(TransferRequest(ME, PEER, 1))
+        eventually(lambda: len(pauses) > 2_000, WAIT_S)
+    finally:
+        links.stop()
+    assert pauses[:2] == [0.1, 0.2] and pauses[-1] == quorum_links.RETRY_MAX_S

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from rayqueue.backoff import doubled
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import Limits
 from rayqueue.client.consumer.core.leaders import Leaders
@@ -101,7 +102,7 @@ class Followers:
         again = []
         for cursor, again_ms in list(self.left.items()):
             if again_ms is None:
-                self.left[cursor] = now_ms + min(AGAIN_MS << min(cursor.departures, 10), AGAIN_MS_MAX)
+                self.left[cursor] = now_ms + doubled(AGAIN_MS, cursor.departures, AGAIN_MS_MAX)
                 cursor.departures += 1
             elif now_ms >= again_ms:
                 del self.left[cursor]

@@ -1,0 +1,15 @@
+"""How long to wait before trying again: twice as long each time, up to a bound."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+Duration = TypeVar("Duration", int, float)
+
+# Enough for any bound. A peer may be away for days, and 2 ** 1024 is more than a float holds.
+_DOUBLINGS_MAX = 32
+
+
+def doubled(first: Duration, times: int, most: Duration) -> Duration:
+    """`first`, doubled so many times, but no more than `most`; in their unit."""
+    return min(most, first * (1 << min(times, _DOUBLINGS_MAX)))
