@@ -33,6 +33,7 @@ from rayqueue.actors.processes.progress import Progress
 from rayqueue.actors.servers.calls import typed
 from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.coordination.commands.table import COMMANDS
+from rayqueue.coordination.image import MetadataImage
 from rayqueue.coordination.machine import COMMAND_BYTES_MAX, MAX_WAIT_MS, CoordinatorMachine, FormatCluster
 from rayqueue.coordination.quorum.config import QuorumConfig
 from rayqueue.coordination.quorum.messages import Voter
@@ -351,10 +352,10 @@ class Coordinator:
     def _address_of(self, voter: Voter) -> tuple[str, int] | None:
         return self.known.get(voter.coordinator_id)
 
-    def _on_applied(self, state: ClusterState) -> None:
-        self._directory.note(state)
-        self._know(state.cluster_id)
-        self._registration.look(state)
+    def _on_applied(self, image: MetadataImage) -> None:
+        self._directory.note(image)
+        self._know(image.state.cluster_id)
+        self._registration.look(image.state)
 
     def _know(self, cluster_id: str) -> None:
         if self._server is not None and cluster_id:

@@ -12,17 +12,26 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.options import CoordinatorOptions
 from rayqueue.actors.processes.alive import AliveServer
 from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json, write_json
 from rayqueue.actors.processes.directory_lock import DirectoryLock
+from rayqueue.coordination.image import MetadataImage
 from rayqueue.coordination.quorum.messages import Membership, Voter, first_entries
-from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import ClusterMismatch, StorageError
 from rayqueue.storage.files import FileSystem
 
 Address = tuple[str, int]
+
+
+class Peers(msgspec.Struct, frozen=True):
+    """peers.json: where coordinators listen, by id, as the records of the metadata log below `end` say."""
+
+    end: int = 0
+    addresses: dict[int, Address] = {}
 
 
 class CoordinatorDirectory:
@@ -43,7 +52,7 @@ class CoordinatorDirectory:
         self.addresses: dict[int, Address] = dict(options.peers)
         self._forming = ""
         self._joining = options.cluster_id
-        self._told: dict[int, Address] = {}  # by the log, last
+        self._told = Peers()  # by the log, last
 
     @property
     def cluster_id(self) -> str:
@@ -69,9 +78,8 @@ class CoordinatorDirectory:
                 f"{self.path} holds metadata of cluster {identity.cluster_id}, not {joins}: use another data_dir"
             )
         self.identity = identity
-        kept = read_json(self.path / "peers.json", dict[int, Address]) or {}  # newer than what Ray starts us again with
-        self.addresses = {**dict(self._options.peers), **kept}
-        self._told = kept
+        self._told = read_json(self.path / "peers.json", Peers) or Peers()  # newer than what Ray starts us again with
+        self.addresses = {**dict(self._options.peers), **self._told.addresses}
         return True
 
     def answer_for(self, check: Callable[[], object]) -> None:
@@ -102,21 +110,22 @@ class CoordinatorDirectory:
             return None
         return me, store
 
-    def note(self, state: ClusterState) -> None:
+    def note(self, image: MetadataImage) -> None:
         """Keeps what the log says of the cluster's id and of where the others are.
 
         Raises:
             StorageError: the disk failed or is full.
         """
+        state = image.state
         if state.cluster_id and self.identity.cluster_id != state.cluster_id:
             # Written only after the log says it: an identity with a cluster beside an empty log means a lost log.
             self.identity = CoordinatorIdentity(state.cluster_id, self.identity.directory_id)
             write_json(self.path / "identity.json", self.identity)
         told = {c.coordinator_id: (c.host, c.port) for c in state.coordinators.values()}
         # Only what is new in the log: what it repeats after a restart is older than what `meet` was told.
-        news = {one: address for one, address in told.items() if self._told.get(one) != address}
-        if news:
-            self._told |= news
+        news = {one: address for one, address in told.items() if self._told.addresses.get(one) != address}
+        if news and image.end > self._told.end:
+            self._told = Peers(image.end, told)
             self.addresses = {**self.addresses, **news}
             write_json(self.path / "peers.json", self._told)
 

@@ -37,7 +37,6 @@ from rayqueue.coordination.quorum.config import QuorumConfig
 from rayqueue.coordination.quorum.messages import RECORDS, Entry
 from rayqueue.coordination.quorum_tending import QuorumTending
 from rayqueue.coordination.records import decode_record, encode_record
-from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, StorageError
 from rayqueue.protocol.messages.metadata import MetadataRequest
 from rayqueue.validation import validate
@@ -58,7 +57,7 @@ class CoordinatorLoop:
         hub: to whom the committed log is published. attendance: who is heard, and told when this one becomes active.
         open_node: opens the copy of the log (`now_ms`, where its news go); None: there is none yet.
         calls: that wait for an answer.
-        applied: told the state whenever more is committed.
+        applied: told the image whenever more is committed.
         standing: told what this coordinator is at present, in a word, or what keeps it from being anything.
     """
 
@@ -70,7 +69,7 @@ class CoordinatorLoop:
         attendance: Attendance,
         open_node: Callable[[int, Callable[[Told], None]], QuorumNode | None],
         calls: OpenCalls,
-        applied: Callable[[ClusterState], None],
+        applied: Callable[[MetadataImage], None],
         standing: Callable[[BaseException | str], None],
     ) -> None:
         self._config = config
@@ -220,7 +219,7 @@ class CoordinatorLoop:
         self._lost = ""
         if self._stale:
             self._stale = False
-            self._on_applied(self.image.state)
+            self._on_applied(self.image)
 
     # --- the machine -------------------------------------------------------------------------------------------------
 

@@ -211,7 +211,6 @@ def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
     """
     deadline = time.monotonic() + START_TIMEOUT_S
     patience: dict[str, float | None] = {}
-    met: dict[int, tuple[str, int]] = {}
     while True:
         _check_there(name, first)
         reports = {actor: _report(handle) for actor, handle in handles.coordinators(name).items()}
@@ -220,8 +219,9 @@ def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
         if "active" in standing or (fresh and standing == {"empty"}):
             return
         where = {coordinator_number(actor): (one.host, one.port) for actor, one in there.items() if one.port}
-        if where != met:  # all of them may have moved, with their nodes; then none can tell the others
-            met = where
+        # All of them may have moved, with their nodes; then none can tell the others. Said each time: one that was
+        # restarted has forgotten it, and one that was behind may have read an older address in the log since.
+        if len(where) > 1:
             _tell_all(name, "meet", where)
         problems: list[RayQueueError] = []
         for actor, report in there.items():
