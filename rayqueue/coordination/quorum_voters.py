@@ -64,7 +64,7 @@ def next_change(
         if voter not in learners:
             return Action.ADD_LEARNER, voter
     ready = [peer.voter for peer in status.peers if peer.voter in chosen and peer.caught_up]
-    if ready and (len(ready) == len(chosen) or len(voters) > 1):
+    if len(ready) >= (2 if len(voters) == 1 else 1):
         return Action.PROMOTE, ready[0]
     return None
 

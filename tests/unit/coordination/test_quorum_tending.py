@@ -41,3 +41,9 @@ def test_a_copy_that_says_nothing_is_given_up_until_another_process_has_it() -> 
     assert tending.next_change(status(SECOND), state, INTERVAL_MS) is None
     again = registered(third="its second process")
     assert tending.next_change(status(SECOND), again, 2 * INTERVAL_MS) == (Action.ADD_LEARNER, THIRD)
+
+
+def test_a_copy_that_was_given_up_is_tried_again_later() -> None:
+    tending, state = QuorumTending(), registered()
+    assert tending.next_change(status(SECOND, THIRD, silent=THIRD), state, 0) == (Action.REMOVE, THIRD)
+    assert tending.next_change(status(SECOND), state, 60_000) == (Action.ADD_LEARNER, THIRD)

@@ -45,7 +45,7 @@ def test_an_odd_number_votes(count: int, wanted: int) -> None:
         (status("1", "23", ready="2"), coordinators("abc"), None),
         (status("1", "23", ready="23"), coordinators("abc"), (Action.PROMOTE, v(2))),
         (status("12", "3", ready="3"), coordinators("abc"), (Action.PROMOTE, v(3))),
-        (status("1", "2", ready="2"), coordinators("abc", dead="3"), (Action.PROMOTE, v(2))),
+        (status("1", "2", ready="2"), coordinators("abc", dead="3"), None),
         # A coordinator that is gone: its vote goes, the spare one takes over.
         (status("129"), coordinators("abcd"), (Action.REMOVE, v(9))),
         (status("12"), coordinators("abcd", dead="3"), (Action.ADD_LEARNER, v(4))),
