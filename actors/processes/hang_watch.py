@@ -24,7 +24,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from rayqueue.actors.processes import alive
-from rayqueue.actors.processes.lock_holder import Holder, holder_of, is_stopped, kill
+from rayqueue.actors.processes.lock_holder import holder_of, is_stopped, kill
+from rayqueue.actors.processes.misses import Misses
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout
 
 log = logging.getLogger(__name__)
@@ -43,43 +44,40 @@ class Watched:
     """What is known of the process that holds a lock.
 
     Attributes:
-        missed: questions in a row that it has not answered.
+        misses: questions in a row that it has not answered.
     """
 
     def __init__(self, lock: Path, stopped_after: int) -> None:
         self._lock = lock
-        self._stopped_after = stopped_after
-        self._holder: Holder | None = None
-        self.missed = 0
+        self.misses = Misses(stopped_after, HANGS_AFTER)
 
     def look(self) -> None:
         """Asks it whether it lives, and ends it when it has not answered for too long."""
         silent = False
-        self._holder = self._holder or holder_of(self._lock)
-        if self._holder is None:
+        holder = self.misses.holder or holder_of(self._lock)
+        if holder is None:
             return
         try:
-            alive.ask(self._lock, self._holder.pid, LOOK_S)
-            self.missed = 0
+            alive.ask(self._lock, holder.pid, LOOK_S)
+            self.misses.clear(holder)
             return
         except RequestTimeout:
             silent = True
         except BrokerNotAvailable as error:
             log.debug("%s", error)
         holder = holder_of(self._lock)
-        if holder is None or holder != self._holder:  # nobody, or another one, which has just started
-            self._holder, self.missed = holder, 0
+        self.misses.add(holder)
         if holder is None:
             return
         stopped = is_stopped(holder)
-        # One that nobody reaches has yet to listen; unless it was stopped before.
-        self.missed = self.missed + 1 if silent or stopped else 0
-        if self.missed >= (self._stopped_after if stopped else HANGS_AFTER):
+        if not silent and not stopped:  # nobody reaches it: it has yet to listen
+            self.misses.clear(holder)
+        elif self.misses.too_many(stopped):
             log.error(
                 "process %d, which holds %s, has left %d questions unanswered: it is ended",
                 holder.pid,
                 self._lock,
-                self.missed,
+                self.misses.count,
             )
             kill(holder)
 

@@ -13,7 +13,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from rayqueue.actors.processes.lock_holder import Holder, holder_of, is_stopped, kill
+from rayqueue.actors.processes.lock_holder import holder_of, is_stopped, kill
+from rayqueue.actors.processes.misses import Misses
 from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.coordination.records import GroupActorRecord, ReplicaActorRecord
 from rayqueue.errors import RayQueueError, RequestTimeout
@@ -62,8 +63,7 @@ class ProcessWatch:
         self._start = start
         self._lock = lock
         self._token = token
-        self._missed = 0  # pings in a row without an answer
-        self._suspect: Holder | None = None  # the process that they count against
+        self._misses = Misses(STOPPED_AFTER, HANGS_AFTER)
         self._stopping = threading.Event()
         self._wakes = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"watch {name}", daemon=True)
@@ -127,14 +127,13 @@ class ProcessWatch:
             exchange = DataChannel(actor.host, actor.port, self._token, LOOK_S).exchange(hello, LOOK_S)
         except RequestTimeout as error:  # it has been accepted, by the kernel, and is not greeted
             log.info("%s does not answer: %s", self._name, error)
-            self._missed += round(LOOK_S / PING_S)
-            self._end_if_it_hangs()
+            self._end_if_it_hangs(pings=round(LOOK_S / PING_S))
             return None
         except RayQueueError as error:
             log.debug("%s cannot be reached: %s", self._name, error)
-            self._missed = 0
+            self._misses.clear()
             return None
-        self._missed = 0
+        self._misses.clear()
         return exchange
 
     def _ping(self, exchange: Exchange) -> None:
@@ -144,28 +143,21 @@ class ProcessWatch:
             try:
                 exchange.receive_within(PING_S)
             except RequestTimeout:
-                self._missed += 1
-                if self._end_if_it_hangs():
+                if self._end_if_it_hangs(pings=1):
                     return
                 continue
-            self._missed = 0
+            self._misses.clear()
             while exchange.receive_nowait() is not None:
                 pass  # answers that came late
             self._stopping.wait(PING_S)
 
-    def _end_if_it_hangs(self) -> bool:
-        """Ends the process if it has left too many pings unanswered. Pings are counted, not seconds, so that a process
-        is not ended because the whole machine stood still."""
-        holder = holder_of(self._lock) if self._missed >= STOPPED_AFTER else None
-        if holder is not None and self._suspect is not None and holder != self._suspect:
-            self._missed = 0  # a successor that took over between two pings, and has just started
-        self._suspect = holder
-        if holder is None or self._missed < (STOPPED_AFTER if is_stopped(holder) else HANGS_AFTER):
+    def _end_if_it_hangs(self, pings: int) -> bool:
+        """So many more pings are unanswered: ends the process if that is too many."""
+        holder = holder_of(self._lock)
+        self._misses.add(holder, pings)
+        if holder is None or not self._misses.too_many(is_stopped(holder)):
             return False
         log.error(
-            "%s, process %d, has left %d pings unanswered: it is ended",
-            self._name,
-            holder.pid,
-            self._missed,
+            "%s, process %d, has left %d pings unanswered: it is ended", self._name, holder.pid, self._misses.count
         )
         return kill(holder)

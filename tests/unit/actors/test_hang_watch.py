@@ -101,7 +101,7 @@ def test_one_that_was_stopped_is_ended_and_so_is_its_successor_but_no_other(
     first.send_signal(signal.SIGSTOP)
     assert first.wait(WAIT_S) == -signal.SIGKILL
     second = start("well")
-    eventually(lambda: answers(tmp_path / "lock") and watch.watched[tmp_path / "lock"].missed == 0, WAIT_S)
+    eventually(lambda: answers(tmp_path / "lock") and watch.watched[tmp_path / "lock"].misses.count == 0, WAIT_S)
     assert second.poll() is None
     second.send_signal(signal.SIGSTOP)
     assert second.wait(WAIT_S) == -signal.SIGKILL
@@ -151,7 +151,7 @@ def test_a_successor_does_not_inherit_what_its_predecessor_missed(
     assert holder is not None and holder.pid == second.pid
     for _ in range(3):  # the first finds that it is another one
         watch.look()
-    assert second.poll() is None and watch.watched[tmp_path / "lock"].missed == 2
+    assert second.poll() is None and watch.watched[tmp_path / "lock"].misses.count == 2
 
 
 def test_real_brokers_and_coordinators_answer_until_they_end_or_hang(tmp_path: Path) -> None:

@@ -137,14 +137,11 @@ def test_a_successor_does_not_inherit_what_its_predecessor_missed(
     lock = tmp_path / "lock"
     first = processes(lock, "deaf")
     watch = ProcessWatch("process", lambda: None, lambda: None, lock, None)
-    watch._missed = process_watch.HANGS_AFTER - 1
-    assert not watch._end_if_it_hangs()
+    assert not watch._end_if_it_hangs(pings=process_watch.HANGS_AFTER - 1)
     first.end()
     second = processes(lock, "deaf")
-    watch._missed = process_watch.HANGS_AFTER + 1
-    assert not watch._end_if_it_hangs() and watch._missed == 0
-    watch._missed = process_watch.HANGS_AFTER
-    assert watch._end_if_it_hangs()
+    assert not watch._end_if_it_hangs(pings=process_watch.HANGS_AFTER - 1)
+    assert watch._end_if_it_hangs(pings=1)
     assert second.process.wait(WAIT_S) == -signal.SIGKILL
 
 
@@ -175,7 +172,7 @@ def test_a_process_never_ends_itself(tmp_path: Path) -> None:
     server = DataServer(HOST, 0, identity=identity, actions={"identify": typed(Empty, silent)})
     watched = Watched(server.port, lock.path)
     assert pings.acquire(timeout=WAIT_S)
-    eventually(lambda: watched.watch._missed > process_watch.HANGS_AFTER + 2, WAIT_S)
+    eventually(lambda: watched.watch._misses.count > process_watch.HANGS_AFTER + 2, WAIT_S)
     assert holder_of(lock.path) is None
     watched.stop()
     release.set()
