@@ -7,8 +7,8 @@ import msgspec
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.cluster_rules import (
     COORDINATOR_PORT_OFFSET,
+    DEFAULT_POOL_SIZE_MAX,
     GROUPS_PORT_OFFSET,
-    POOL_SIZE_MAX,
     REPLICA_PORT_OFFSET,
 )
 from rayqueue.coordination.quorum.status import QuorumStatus
@@ -117,7 +117,7 @@ class BrokerOptions(msgspec.Struct, frozen=True):
         if not self.config.port:
             return 0
         # Brokers that share a machine have fewer than one that was there alone, so theirs do not count.
-        most = self.config.num_replica_actors or POOL_SIZE_MAX
+        most = self.config.num_replica_actors or DEFAULT_POOL_SIZE_MAX
         return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * most + slot
 
     @property

@@ -27,7 +27,7 @@ from rayqueue.actors.deployment.nodes import (
     report_of,
 )
 from rayqueue.actors.options import ANY_ADDRESS, LOOPBACK, BrokerOptions, CoordinatorOptions, Logging
-from rayqueue.coordination.cluster_rules import POOL_SIZE_MAX
+from rayqueue.coordination.cluster_rules import DEFAULT_POOL_SIZE_MAX
 from rayqueue.coordination.coordinator_places import Coordinators, plan_coordinators
 from rayqueue.coordination.machine import CoordinatorMachine
 from rayqueue.coordination.quorum.messages import Voter
@@ -259,7 +259,7 @@ class RayPlacer:
             token=self._coordinator.token,
             config=config,
             node_id=node.node_id,
-            pool_size=config.num_replica_actors or max(1, min(POOL_SIZE_MAX, node.cpus // on_node)),
+            pool_size=config.num_replica_actors or max(1, min(DEFAULT_POOL_SIZE_MAX, node.cpus // on_node)),
             standbys=config.num_standby_replica_actors,
             logging=Logging.of(node.data_dir, f"broker-{broker_id}", cluster.logging.level),
             python_path=cluster.python_path,

@@ -1,4 +1,4 @@
-"""What a cluster's settings must be like beyond what each of them takes by itself."""
+"""Which port each process of a cluster takes, and how the cluster's settings must fit together."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ COORDINATOR_PORT_OFFSET = 1_000
 REPLICA_PORT_OFFSET = 1_016
 PORT_MAX = 60_000
 # Replica actors of a broker, where their number follows from the cores: it may differ from broker to broker.
-POOL_SIZE_MAX = 16
+DEFAULT_POOL_SIZE_MAX = 16
 
 
 def check_cluster_config(config: BrokerConfig) -> None:

@@ -31,7 +31,8 @@ from rayqueue.protocol.messages.processes import (
 )
 
 PRODUCER_ID_BLOCK = 1_000
-MAX_POOL_SIZE = 256
+# Replica actors that a broker may register, whatever its settings say.
+ALLOWED_POOL_SIZE_MAX = 256
 
 
 class FromReplicaActor(Protocol):
@@ -63,9 +64,9 @@ def register_broker(state: ClusterState, request: RegisterBroker, _: Surrounding
     Raises:
         ClusterMismatch: the broker id belongs to another directory.
     """
-    if request.broker_id < 0 or not 1 <= request.pool_size <= MAX_POOL_SIZE:
+    if request.broker_id < 0 or not 1 <= request.pool_size <= ALLOWED_POOL_SIZE_MAX:
         raise ConfigError(
-            f"a broker has an id from 0 and 1 to {MAX_POOL_SIZE} replica actors, not id {request.broker_id} and "
+            f"a broker has an id from 0 and 1 to {ALLOWED_POOL_SIZE_MAX} replica actors, not id {request.broker_id} and "
             f"{request.pool_size}"
         )
     known = state.brokers.get(request.broker_id)
