@@ -147,6 +147,7 @@ class AdminClient(AdminGroups):
         Raises:
             TopicAlreadyExists: it exists; with exist_ok, it exists and differs, and the message says how.
             InvalidTopic, InvalidPartitions, InvalidReplicationFactor, SchemaMismatch, ConfigError: bad arguments.
+            RequestTimeout: a leader does not serve within 30 s; the topic may exist all the same.
         """
         topic = NewTopic(name, partitions, replication_factor, config, schema, key_column)
         try:
@@ -258,11 +259,12 @@ class AdminClient(AdminGroups):
         return config_entries(self._topic(name))
 
     def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
-        """Changes settings of a topic; None resets one to the default. In effect at every replica on return.
+        """Changes settings of a topic; None resets one to the default. In effect at every living replica on return.
 
         Raises:
             UnknownTopicOrPartition: there is no such topic.
             ConfigError: a setting is unknown, malformed, or contradicts another.
+            RequestTimeout: a replica has not applied the change within 30 s; it is not taken back.
         """
         changes = config_changes(config, self._topic(name))
         self._change("alter_config", AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))

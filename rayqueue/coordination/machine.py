@@ -57,17 +57,13 @@ from rayqueue.coordination.views import describe_cluster
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
-    ProcessReplaced,
     ProtocolError,
     RayQueueError,
     RecordTooLarge,
     RequestTimeout,
-    StorageError,
 )
 from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.processes import RegisterReplicaActor
-from rayqueue.protocol.messages.topics import NamedError, TopicsResponse
+from rayqueue.protocol.messages.metadata import ChangeResponse, MetadataRequest
 
 # Longest wait of a metadata request for an index that is not there yet.
 METADATA_WAIT_MS = 2_000
@@ -98,14 +94,13 @@ class Parked:
         response: or an error; or a metadata request, until there are all records below `index`.
         index: until all records below it are committed.
         is_read: see the module.
-        waits_for, dead_too: see Result; still missing ones.
+        result: of its command: whom else it waits for.
     """
 
     call: int
     response: Any
     index: int
-    waits_for: Actors
-    dead_too: bool
+    result: Result
     deadline_ms: int
     is_read: bool
 
@@ -202,12 +197,10 @@ class CoordinatorMachine:
         response, index = result.response, self.end
         if isinstance(response, MetadataRequest):
             index = max(response.min_index, index)
-        elif hasattr(response, "index"):
+        elif isinstance(response, ChangeResponse):
             response.index = index
         deadline = now_ms + min(max(result.timeout_ms, 0), MAX_WAIT_MS)
-        self._parked[event.call] = Parked(
-            event.call, response, index, result.waits_for, result.dead_too, deadline, is_read=not result.records
-        )
+        self._parked[event.call] = Parked(event.call, response, index, result, deadline, is_read=not result.records)
 
     def _result(self, request: Any, wall_ms: int) -> Result:
         if isinstance(request, FormatCluster):
@@ -228,19 +221,8 @@ class CoordinatorMachine:
         command = BY_REQUEST.get(type(request))
         if command is None:
             raise ProtocolError(f"the coordinator takes no {type(request).__name__}")
-        # A copy of a killed process's registration may arrive after its successor has registered: accepting it could
-        # make a dead process the leader. If the coordinator never saw that incarnation, it cannot tell the copy from a
-        # successor's request, and accepts it: the living process then reads in the log that it was replaced, and ends.
-        if command.registers and self.image.is_superseded(command.registers(request), request.incarnation):
-            raise ProcessReplaced(f"process {request.incarnation} has a successor already: it must end")
-        if isinstance(request, RegisterReplicaActor):
-            place = request.broker_id, request.slot
-            if self.image.is_behind(place, request.taken, request.before or ()):  # by it, newer topics would be removed
-                raise StorageError(
-                    f"the coordinators do not know process {request.taken}, which they had taken: an older copy of "
-                    "their metadata was put in its place. Bring back the newer one, or copies of the brokers' "
-                    "directories of the same time"
-                )
+        if command.admit is not None:
+            command.admit(self.image, request)
         return command.handle(self.state, request, self.around)
 
     def _format(self, request: FormatCluster, wall_ms: int) -> Result:
@@ -306,29 +288,23 @@ class CoordinatorMachine:
             parked.index, parked.deadline_ms = self.end, now_ms + METADATA_WAIT_MS
 
     def _response(self, parked: Parked) -> Any:
-        if parked.dead_too and isinstance(parked.response, TopicsResponse):
-            missing = self._missing(parked)
-            if missing:
-                where = ", ".join(f"broker {b} slot {s}" for b, s in sorted(missing))
-                message = f"created, but not yet served: no answer from {where}; `rayqueue status` shows what is down"
-                parked.response.results = [
-                    r if r.error else NamedError(r.name, "RequestTimeout", message) for r in parked.response.results
-                ]
+        if parked.result.on_timeout is not None and (missing := self._missing(parked)):
+            return parked.result.on_timeout(parked.response, missing)
         return parked.response
 
-    def _missing(self, parked: Parked) -> set[tuple[int, int]]:
+    def _missing(self, parked: Parked) -> Actors:
         """The replica actors that still have to apply."""
         missing = set()
-        for key in parked.waits_for:
+        for key in parked.result.waits_for():
             actor = self.state.replica_actors.get(key)
             if actor is None:
-                if parked.dead_too:
+                if parked.result.dead_too:
                     missing.add(key)
                 continue
-            concerned = parked.dead_too or self.is_watching(actor.incarnation)
+            concerned = parked.result.dead_too or self.is_watching(actor.incarnation)
             if concerned and self._applied.get(actor.incarnation, 0) < parked.index:
                 missing.add(key)
-        return missing
+        return frozenset(missing)
 
     # --- which processes are there -------------------------------------------------------------------------------
 

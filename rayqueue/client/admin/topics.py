@@ -4,6 +4,7 @@ names, numbers and limits are the coordinator's to judge."""
 from __future__ import annotations
 
 import difflib
+import uuid
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -52,7 +53,7 @@ def topic_spec(topic: NewTopic) -> TopicSpec:
     if configs.get("partition.by"):
         check_column(configs["partition.by"], columns, "partition.by", ConfigError)
     schema = b"" if columns is None else serialize_schema(columns)
-    return TopicSpec(topic.name, partitions, replicas, configs, schema, topic.key_column or "")
+    return TopicSpec(topic.name, partitions, replicas, configs, schema, topic.key_column or "", uuid.uuid4().bytes)
 
 
 def _count(value: object, what: str, error: type[InvalidPartitions] | type[InvalidReplicationFactor]) -> int:

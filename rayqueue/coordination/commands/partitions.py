@@ -167,7 +167,7 @@ def controlled_shutdown(state: ClusterState, request: ControlledShutdownRequest,
     if state.leaving.get(broker.broker_id) != broker.incarnation:
         records.append(BrokerLeavingRecord(broker.broker_id, broker.incarnation))
     response = ControlledShutdownResponse(-1, remaining)
-    return Result(records, response, frozenset(leaders), False, request.timeout_ms)
+    return Result(records, response, lambda: frozenset(leaders), False, request.timeout_ms)
 
 
 def partition_of(state: ClusterState, topic_id: bytes, number: int) -> tuple[Topic, PartitionRecord]:

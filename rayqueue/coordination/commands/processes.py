@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from rayqueue.coordination.commands.result import Result, Surroundings
+from rayqueue.coordination.image import MetadataImage, Process
 from rayqueue.coordination.leadership import after_growth, after_repair, after_start
 from rayqueue.coordination.records import (
     BrokerRecord,
@@ -17,7 +18,7 @@ from rayqueue.coordination.records import (
 )
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import after_clean_start, after_unclean_start, with_log_end
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced, StorageError
 from rayqueue.protocol.messages.hello import Empty
 from rayqueue.protocol.messages.processes import (
     AllocateProducerIds,
@@ -41,6 +42,27 @@ class FromReplicaActor(Protocol):
     broker_id: int
     slot: int
     incarnation: str
+
+
+def admit(image: MetadataImage, process: Process, incarnation: str) -> None:
+    """Raises ProcessReplaced for the registration of a process that has a successor."""
+    # A copy of a killed process's registration may arrive after its successor has registered: accepting it could
+    # make a dead process the leader. If the coordinator never saw that incarnation, it cannot tell the copy from a
+    # successor's request, and accepts it: the living process then reads in the log that it was replaced, and ends.
+    if image.is_superseded(process, incarnation):
+        raise ProcessReplaced(f"process {incarnation} has a successor already: it must end")
+
+
+def admit_replica_actor(image: MetadataImage, request: RegisterReplicaActor) -> None:
+    """As `admit`; raises StorageError when the metadata is older than the actor's directory."""
+    place = request.broker_id, request.slot
+    admit(image, place, request.incarnation)
+    if image.is_behind(place, request.taken, request.before or ()):  # by it, newer topics would be removed
+        raise StorageError(
+            f"the coordinators do not know process {request.taken}, which they had taken: an older copy of "
+            "their metadata was put in its place. Bring back the newer one, or copies of the brokers' "
+            "directories of the same time"
+        )
 
 
 def register_coordinator(state: ClusterState, request: RegisterCoordinator, _: Surroundings) -> Result:

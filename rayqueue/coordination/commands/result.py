@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
@@ -20,17 +20,19 @@ class Result:
 
     Attributes:
         records: to append as one batch; none when nothing changes.
-        response: to send; its `index`, where it has one, is filled in by the machine.
-        waits_for: the response also waits until these replica actors have applied the records.
+        response: to send; the `index` of a `ChangeResponse` is filled in by the machine.
+        waits_for: the response also waits until these replica actors have applied the records; asked anew at each look.
         dead_too: True: also for those whose process is away at present (it will be back), until the timeout.
         timeout_ms: how long to wait for them.
+        on_timeout: given the response and those that are still missing then, gives what to send.
     """
 
     records: list[Record]
     response: Any
-    waits_for: Actors = field(default_factory=frozenset)
+    waits_for: Callable[[], Actors] = frozenset
     dead_too: bool = False
     timeout_ms: int = 30_000
+    on_timeout: Callable[[Any, Actors], Any] | None = None
 
 
 @dataclass(frozen=True)

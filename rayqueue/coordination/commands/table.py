@@ -8,7 +8,7 @@ from typing import Any
 
 from rayqueue.coordination.commands import partitions, processes, reassignment, topics
 from rayqueue.coordination.commands.result import Result, Surroundings
-from rayqueue.coordination.image import BROKER, COORDINATOR, GROUPS, Process
+from rayqueue.coordination.image import BROKER, COORDINATOR, GROUPS, MetadataImage
 from rayqueue.coordination.state import ClusterState
 from rayqueue.protocol.messages import partitions as of_partitions
 from rayqueue.protocol.messages import processes as of_processes
@@ -20,12 +20,12 @@ class Command:
     """Attributes:
     request: its message.
     handle: see the package.
-    registers: which process such a request registers, if it does: one that has a successor is refused.
+    admit: raises if the request is to be refused for what the log said earlier, which the state does not tell.
     """
 
     request: type
     handle: Callable[[ClusterState, Any, Surroundings], Result]
-    registers: Callable[[Any], Process] | None = None
+    admit: Callable[[MetadataImage, Any], None] | None = None
 
 
 COMMANDS = {
@@ -42,22 +42,22 @@ COMMANDS = {
     "register_coordinator": Command(
         of_processes.RegisterCoordinator,
         processes.register_coordinator,
-        registers=lambda request: (request.coordinator_id, COORDINATOR),
+        admit=lambda image, request: processes.admit(image, (request.coordinator_id, COORDINATOR), request.incarnation),
     ),
     "register_broker": Command(
         of_processes.RegisterBroker,
         processes.register_broker,
-        registers=lambda request: (request.broker_id, BROKER),
+        admit=lambda image, request: processes.admit(image, (request.broker_id, BROKER), request.incarnation),
     ),
     "register_replica_actor": Command(
         of_processes.RegisterReplicaActor,
         processes.register_replica_actor,
-        registers=lambda request: (request.broker_id, request.slot),
+        admit=processes.admit_replica_actor,
     ),
     "register_group_actor": Command(
         of_processes.RegisterGroupActor,
         processes.register_group_actor,
-        registers=lambda request: (request.broker_id, GROUPS),
+        admit=lambda image, request: processes.admit(image, (request.broker_id, GROUPS), request.incarnation),
     ),
     "report_log_ends": Command(of_processes.ReportLogEnds, processes.report_log_ends),
     "allocate_producer_ids": Command(of_processes.AllocateProducerIds, processes.allocate_producer_ids),

@@ -4,6 +4,9 @@ An error of one topic is an outcome of that topic alone."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import partial
+
 import msgspec
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
@@ -25,7 +28,9 @@ from rayqueue.coordination.topic_rules import (
 from rayqueue.errors import (
     ConfigError,
     InvalidPartitions,
+    InvalidTopic,
     RayQueueError,
+    RequestTimeout,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
@@ -41,6 +46,7 @@ from rayqueue.protocol.messages.topics import (
 )
 
 FIRST_LEADER_EPOCH = 0
+TOPIC_ID_BYTES = 16
 # The topic of groups is always read as a whole, however old. So it is compacted, and its segments are small, because
 # the segment that is being written to is not compacted. The cluster's topic defaults are meant for the users' topics.
 GROUPS_TOPIC_SETTINGS = {
@@ -55,14 +61,38 @@ GROUPS_TOPIC_SETTINGS = {
 # The largest says what a member has: some ten bytes a partition.
 GROUPS_RECORD_BYTES_MAX = 8 * 1024 * 1024
 
+# By the name of a topic, the replica actors that its outcome waits for.
+Waits = Mapping[str, Callable[[], Actors]]
+
 
 def outcome(name: str, error: RayQueueError | None = None) -> NamedError:
     """How it went for one topic."""
     return NamedError(name) if error is None else NamedError(name, type(error).__name__, str(error))
 
 
+def _once_served(records: list[Record], results: list[NamedError], waits: Waits, timeout_ms: int) -> Result:
+    """A response that waits for the leaders of topics, also for those whose process is away."""
+
+    def waits_for() -> Actors:
+        return frozenset(actor for of_topic in waits.values() for actor in of_topic())
+
+    on_timeout = partial(_timed_out, "created, but not yet served", waits)
+    return Result(records, TopicsResponse(-1, results), waits_for, True, timeout_ms, on_timeout)
+
+
+def _timed_out(what: str, waits: Waits, response: TopicsResponse, missing: Actors) -> TopicsResponse:
+    """The response, with RequestTimeout for each topic that waits for one of the missing."""
+    late = {}
+    for name, of_topic in waits.items():
+        if where := ", ".join(f"broker {broker_id} slot {slot}" for broker_id, slot in sorted(of_topic() & missing)):
+            error = RequestTimeout(f"{what}: no answer from {where}; `rayqueue status` shows what is down")
+            late[name] = outcome(name, error)
+    return TopicsResponse(response.index, [late.get(result.name, result) for result in response.results])
+
+
 def create_topics(state: ClusterState, request: CreateTopicsRequest, around: Surroundings) -> Result:
-    """Creates topics, each on its own; the response waits until the leaders of all partitions serve."""
+    """Creates topics, each on its own. The response waits until the leaders of all partitions serve, also those of a
+    topic that exists already: it may be only a moment old."""
     creation = _Creation(state, around)
     results = []
     for spec in request.topics:
@@ -71,16 +101,14 @@ def create_topics(state: ClusterState, request: CreateTopicsRequest, around: Sur
             results.append(outcome(spec.name))
         except RayQueueError as error:
             results.append(outcome(spec.name, error))
-    response = TopicsResponse(-1, results)
-    return Result(creation.records, response, frozenset(creation.actors), True, request.timeout_ms)
+    return _once_served(creation.records, results, creation.waits, request.timeout_ms)
 
 
 def create_groups_topic(state: ClusterState, request: CreateGroupsTopic, around: Surroundings) -> Result:
     """Creates the topic of groups, unless it is there; the response waits until the leaders of all partitions serve."""
     topic = state.topics.get(GROUPS_TOPIC)
     if topic is not None:
-        response = TopicsResponse(-1, [outcome(GROUPS_TOPIC)])
-        return Result([], response, leaders(state, topic), True, request.timeout_ms)
+        return _unchanged(state, topic, request.timeout_ms)
     config = around.config
     factor = config.offsets_topic_replication_factor or -1
     largest = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
@@ -91,13 +119,12 @@ def create_groups_topic(state: ClusterState, request: CreateGroupsTopic, around:
         creation.make(spec)
     except RayQueueError as error:
         return Result([], TopicsResponse(-1, [outcome(GROUPS_TOPIC, error)]))
-    return Result(
-        creation.records,
-        TopicsResponse(-1, [outcome(GROUPS_TOPIC)]),
-        frozenset(creation.actors),
-        True,
-        request.timeout_ms,
-    )
+    return _once_served(creation.records, [outcome(GROUPS_TOPIC)], creation.waits, request.timeout_ms)
+
+
+def _unchanged(state: ClusterState, topic: Topic, timeout_ms: int) -> Result:
+    """The topic is as it was asked for already: a success, once it is served."""
+    return _once_served([], [outcome(topic.name)], {topic.name: partial(leaders, state, topic)}, timeout_ms)
 
 
 class _Creation:
@@ -108,18 +135,28 @@ class _Creation:
         self._around = around
         self._placement = Placement(state)
         self._names = set(state.topics)
+        self._ids = set(state.topics_by_id)
         self._partitions = state.partition_count
         self.records: list[Record] = []
-        self.actors: set[tuple[int, int]] = set()
+        self.waits: dict[str, Callable[[], Actors]] = {}
 
     def add(self, spec: TopicSpec) -> None:
         check_name(spec.name)
+        if spec.topic_id in self._state.deleted:
+            return  # an earlier try has made it, and it was deleted since: its id must not come back
+        topic = self._state.topics.get(spec.name)
+        if topic is not None:
+            self.waits[spec.name] = partial(leaders, self._state, topic)
+            if topic.topic_id == spec.topic_id:
+                return  # an earlier try has made it, and the answer was lost
         self.make(spec)
 
     def make(self, spec: TopicSpec) -> None:
         """`add`, whatever the name."""
         if spec.name in self._names:
             raise TopicAlreadyExists(f"there is a topic {spec.name!r}: delete it first, or use it (exist_ok=True)")
+        if len(spec.topic_id) not in (0, TOPIC_ID_BYTES) or spec.topic_id in self._ids:
+            raise InvalidTopic(f"the id of topic {spec.name!r} is taken or malformed: draw {TOPIC_ID_BYTES} new bytes")
         config = self._around.config
         partitions = config.num_partitions if spec.partitions == -1 else spec.partitions
         check_partitions(partitions, self._partitions, config.max_partitions)
@@ -135,10 +172,13 @@ class _Creation:
         policy = overrides.get("cleanup.policy", config.topic_defaults.get("cleanup.policy"))
         check_compaction(policy, typed, spec.key_column)
 
-        topic_id = self._around.new_topic_id()
+        topic_id = spec.topic_id or self._around.new_topic_id()
+        actors: set[tuple[int, int]] = set()
         self.records.append(TopicRecord(spec.name, topic_id, schema, typed, spec.key_column))
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
-        self.records += new_partitions(self._placement, topic_id, range(partitions), factor, self.actors)
+        self.records += new_partitions(self._placement, topic_id, range(partitions), factor, actors)
+        self.waits[spec.name] = lambda: frozenset(actors)
+        self._ids.add(topic_id)
         self._names.add(spec.name)
         self._partitions += partitions
 
@@ -166,12 +206,14 @@ def new_partitions(
 
 
 def create_partitions(state: ClusterState, request: CreatePartitionsRequest, around: Surroundings) -> Result:
-    """Adds partitions to a topic, up to a new total."""
+    """Adds partitions to a topic, up to a new total. The total that it has is no error: a request may come twice."""
     try:
         topic = _topic(state, request.name)
         check_not_internal(topic.name, "given more partitions: each group has its own among those that there are")
         present = len(topic.partitions)
-        if request.partitions <= present:
+        if request.partitions == present:
+            return _unchanged(state, topic, request.timeout_ms)
+        if request.partitions < present:
             raise InvalidPartitions(
                 f"topic {topic.name!r} has {present} partitions, and partitions are never taken away: "
                 f"ask for more than {present}, not {request.partitions}"
@@ -182,8 +224,8 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest, aro
         records = new_partitions(Placement(state), topic.topic_id, numbers, topic.replication_factor, actors)
     except RayQueueError as error:
         return Result([], TopicsResponse(-1, [outcome(request.name, error)]))
-    response = TopicsResponse(-1, [outcome(request.name)])
-    return Result(list(records), response, frozenset(actors), True, request.timeout_ms)
+    waits = {topic.name: lambda: frozenset(actors)}
+    return _once_served(list(records), [outcome(topic.name)], waits, request.timeout_ms)
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest, _: Surroundings) -> Result:
@@ -205,7 +247,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest, _: Surround
         actors |= hosts(state, topic)
         records.append(RemoveTopicRecord(topic.topic_id))
         results.append(outcome(name))
-    return Result(records, TopicsResponse(-1, results), frozenset(actors), False, request.timeout_ms)
+    return Result(records, TopicsResponse(-1, results), lambda: frozenset(actors), False, request.timeout_ms)
 
 
 def alter_config(state: ClusterState, request: AlterConfigRequest, around: Surroundings) -> Result:
@@ -238,7 +280,9 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, around: Surro
             msgspec.structs.replace(p, elr=[], partition_epoch=p.partition_epoch + 1) for p in topic.partitions if p.elr
         ]
     response = TopicsResponse(-1, [outcome(request.name)])
-    return Result(records, response, hosts(state, topic), False, request.timeout_ms)
+    actors = hosts(state, topic)
+    on_timeout = partial(_timed_out, "changed, but not yet in effect everywhere", {topic.name: lambda: actors})
+    return Result(records, response, lambda: actors, False, request.timeout_ms, on_timeout)
 
 
 def hosts(state: ClusterState, topic: Topic) -> Actors:
@@ -253,9 +297,9 @@ def hosts(state: ClusterState, topic: Topic) -> Actors:
 
 
 def leaders(state: ClusterState, topic: Topic) -> Actors:
-    """The replica actors that lead partitions of the topic."""
-    found = (state.leader_actor(partition) for partition in topic.partitions)
-    return frozenset((actor.broker_id, actor.slot) for actor in found if actor is not None)
+    """The replica actors that lead partitions of the topic now, also those that have yet to register."""
+    found = ((partition.leader, state.slot_of(partition, partition.leader)) for partition in topic.partitions)
+    return frozenset((broker_id, slot) for broker_id, slot in found if slot is not None)
 
 
 def _topic(state: ClusterState, name: str) -> Topic:

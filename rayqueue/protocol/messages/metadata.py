@@ -92,3 +92,9 @@ class MetadataResponse(msgspec.Struct, array_like=True):
     coordinator_port: int
     coordinator_epoch: int
     topics: list[TopicInfo]
+
+
+class ChangeResponse(msgspec.Struct, array_like=True):
+    """How answers to commands begin. index: of the metadata log, from which on the change is seen."""
+
+    index: int

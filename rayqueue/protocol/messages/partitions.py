@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from rayqueue.protocol.messages.metadata import ChangeResponse
 from rayqueue.protocol.messages.topics import NamedError
 
 
@@ -26,10 +27,9 @@ class AlterPartitionsRequest(msgspec.Struct, array_like=True):
     partitions: list[AlterPartition]
 
 
-class AlterPartitionsResponse(msgspec.Struct, array_like=True):
+class AlterPartitionsResponse(ChangeResponse):
     """Attributes: errors: by name, one a partition, "" where it was done; what was done is in the metadata log."""
 
-    index: int
     errors: list[str]
 
 
@@ -72,10 +72,9 @@ class ElectLeadersRequest(msgspec.Struct, array_like=True):
     unclean: bool = False
 
 
-class ElectLeadersResponse(msgspec.Struct, array_like=True):
+class ElectLeadersResponse(ChangeResponse):
     """Attributes: moved: how many changed their leader; errors: by name, one a partition asked for."""
 
-    index: int
     moved: int
     errors: list[str]
 
@@ -96,10 +95,9 @@ class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
     throttle: int = -1
 
 
-class ReassignPartitionsResponse(msgspec.Struct, array_like=True):
+class ReassignPartitionsResponse(ChangeResponse):
     """Attributes: results: one a change, in order; names are topic-partition."""
 
-    index: int
     results: list[NamedError]
 
 
@@ -115,8 +113,7 @@ class ControlledShutdownRequest(msgspec.Struct, array_like=True):
     timeout_ms: int = 10_000
 
 
-class ControlledShutdownResponse(msgspec.Struct, array_like=True):
+class ControlledShutdownResponse(ChangeResponse):
     """Attributes: remaining: partitions that it still leads and others could, but they are not in sync yet."""
 
-    index: int
     remaining: int

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from rayqueue.protocol.messages.metadata import ChangeResponse
+
 
 class RegisterCoordinator(msgspec.Struct, array_like=True):
     """A coordinator's process has started; see CoordinatorRecord. Answered by Registered."""
@@ -76,8 +78,8 @@ class ReportLogEnds(msgspec.Struct, array_like=True):
     logs: list[LogEnd]
 
 
-class Registered(msgspec.Struct, array_like=True):
-    index: int  # metadata index of the registration
+class Registered(ChangeResponse):
+    """The process is registered from `index` on."""
 
 
 class AllocateProducerIds(msgspec.Struct, array_like=True):

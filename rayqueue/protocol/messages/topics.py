@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import msgspec
 
+from rayqueue.protocol.messages.metadata import ChangeResponse
+
 
 class TopicSpec(msgspec.Struct, array_like=True):
-    """Attributes: replication_factor: -1: the default; schema: IPC-serialised user schema, b"" for Kafka's record."""
+    """A topic to create.
+
+    Attributes:
+        replication_factor: -1: the default. schema: IPC-serialised user schema, b"" for Kafka's record.
+        topic_id: 16 random bytes, by which a request is known when it comes again; b"": the coordinator draws them.
+    """
 
     name: str
     partitions: int
@@ -14,6 +21,7 @@ class TopicSpec(msgspec.Struct, array_like=True):
     configs: dict[str, str]
     schema: bytes
     key_column: str
+    topic_id: bytes = b""
 
 
 class CreateTopicsRequest(msgspec.Struct, array_like=True):
@@ -29,10 +37,9 @@ class NamedError(msgspec.Struct, array_like=True):
     message: str = ""
 
 
-class TopicsResponse(msgspec.Struct, array_like=True):
-    """Attributes: index: metadata index from which on the change is seen."""
+class TopicsResponse(ChangeResponse):
+    """An outcome for each topic of the request."""
 
-    index: int
     results: list[NamedError]
 
 

@@ -215,7 +215,7 @@ def test_partitions_are_added_and_never_taken_away(cluster: Harness) -> None:
     assert cluster.change(CreatePartitionsRequest("a", 5)).results == [NamedError("a")]
     assert cluster.state.topics["a"].partitions[:2] == before
     assert [p.partition for p in cluster.state.topics["a"].partitions] == [0, 1, 2, 3, 4]
-    for total, error in ((5, "InvalidPartitions"), (0, "InvalidPartitions"), (200_000, "InvalidPartitions")):
+    for total, error in ((4, "InvalidPartitions"), (0, "InvalidPartitions"), (200_000, "InvalidPartitions")):
         assert cluster.call(CreatePartitionsRequest("a", total)).results[0].error == error
     assert cluster.call(CreatePartitionsRequest("b", 2)).results[0].error == "UnknownTopicOrPartition"
 
