@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
+from functools import partial
 from typing import Any
 
 import ray
@@ -213,7 +214,8 @@ def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
     patience: dict[str, float | None] = {}
     while True:
         _check_there(name, first)
-        reports = {actor: _report(handle) for actor, handle in handles.coordinators(name).items()}
+        coordinators = handles.coordinators(name)
+        reports = {actor: _report(handle) for actor, handle in coordinators.items()}
         there = {actor: report for actor, report in reports.items() if report is not None}
         standing = {report.standing for report in there.values()}
         if "active" in standing or (fresh and standing == {"empty"}):
@@ -221,8 +223,8 @@ def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
         where = {coordinator_number(actor): (one.host, one.port) for actor, one in there.items() if one.port}
         # All of them may have moved, with their nodes; then none can tell the others. Said each time: one that was
         # restarted has forgotten it, and one that was behind may have read an older address in the log since.
-        if len(where) > 1:
-            _tell_all(name, "meet", where)
+        for actor in (actor for actor, one in there.items() if one.port):
+            _try(partial(handles.ask, coordinators[actor], "meet", where, timeout_s=REPORT_TIMEOUT_S), actor)
         problems: list[RayQueueError] = []
         for actor, report in there.items():
             try:
