@@ -16,11 +16,10 @@ from typing import Any
 
 from rayqueue.actors.coordination.attendance import Attendance
 from rayqueue.actors.coordination.directory import CoordinatorDirectory
-from rayqueue.actors.coordination.loop import CoordinatorLoop
+from rayqueue.actors.coordination.loop import CoordinatorLoop, LogCopy
 from rayqueue.actors.coordination.open_calls import OpenCalls
 from rayqueue.actors.coordination.overview import BrokerPlacer, describe
 from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_quorum
-from rayqueue.actors.coordination.quorum_node import QuorumNode, Told
 from rayqueue.actors.coordination.registration import CoordinatorRegistration
 from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.actors.driver import Driver
@@ -92,7 +91,7 @@ class Coordinator:
             lambda: (options.advertised_host, self.port),
             self._hub,
             self._attendance,
-            self._open_node,
+            self._open_copy,
             self._calls,
             self._on_applied,
             self._on_standing,
@@ -141,7 +140,7 @@ class Coordinator:
         """
         if self._loop.node is None:
             raise self._loop.refusal()
-        return self._loop.node.status
+        return self._loop.node.quorum.status()
 
     def _start(self) -> None:
         if until_it_listens(self._listen_somewhere, self.progress, self._stopping) is None:
@@ -300,7 +299,7 @@ class Coordinator:
 
         def tell(_: ClusterState, machine: CoordinatorMachine) -> ClusterOverview:
             assert self._loop.node is not None
-            return describe(machine, self._loop.node.status, self.options, self.token, self._placer)
+            return describe(machine, self._loop.node.quorum.status(), self.options, self.token, self._placer)
 
         return self.look(tell)  # type: ignore[no-any-return]  # as `tell` gave it
 
@@ -340,14 +339,14 @@ class Coordinator:
 
     # --- the loop ----------------------------------------------------------------------------------------------------
 
-    def _open_node(self, now_ms: int, tell: Callable[[Told], None]) -> QuorumNode | None:
+    def _open_copy(self) -> LogCopy | None:
         directory = self._directory
         opened = directory.open()
         if opened is None:
             return None
         me, store = opened
         links = QuorumLinks(me, directory.cluster_id, self.token, self._address_of, self._driver.post)
-        return QuorumNode(me, store, links, QUORUM, tell, now_ms)
+        return LogCopy(me, store, links, QUORUM)
 
     def _address_of(self, voter: Voter) -> tuple[str, int] | None:
         return self.known.get(voter.coordinator_id)

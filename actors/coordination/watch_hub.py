@@ -11,11 +11,11 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import NamedTuple
 
 from rayqueue.actors.coordination.published_log import PublishedLog
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.coordination.events import Applied, Stalled, WatchEnded, WatchStarted
+from rayqueue.coordination.node_events import WatchNews
 from rayqueue.errors import NotController
 from rayqueue.protocol import codec
 from rayqueue.protocol.messages.watch import (
@@ -27,13 +27,6 @@ from rayqueue.protocol.messages.watch import (
 )
 
 log = logging.getLogger(__name__)
-
-
-class WatchNews(NamedTuple):
-    """What the machine of a coordinator that was active in this epoch is to know."""
-
-    epoch: int
-    event: WatchStarted | WatchEnded | Applied | Stalled
 
 
 class _Stream:

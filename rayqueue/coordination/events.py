@@ -4,7 +4,7 @@
 
     machine  ->  Append, Publish, Reply, Refuse, Warn
 
-Effects are performed in the order given. The shell answers `Append` with `Committed` once the records are durable.
+Effects are performed in the order given. `node` answers `Append` with `Committed` once the records are durable.
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ until the replica actors concerned have applied them. Recovery is replay.
                   └──▶ error ────────────────────────▶ Committed ────────────────────▶ Refuse
 
 When an answer may leave: the machine gives out `Reply` and `Refuse` once all records are committed that the answer
-rests on, also if the call itself made none. What is left to the shell is to make sure that no other coordinator has
+rests on, also if the call itself made none. What is left to `node` is to make sure that no other coordinator has
 become active meanwhile, and has changed what this one still believes. Where the call made records, their commit proves
-it: a majority took them from this coordinator after the call had come. All other answers are marked `is_read`, and the
-shell hears a majority (`quorum.reads`) before it gives them out.
+it: a majority took them from this coordinator after the call had come. All other answers are marked `is_read`, and
+`node` hears a majority (`quorum.reads`) before it gives them out.
 """
 
 from __future__ import annotations

@@ -51,6 +51,7 @@ class Leader:
         peers: all voters and learners but ourselves.
         active: the fence is committed.
         tokens: (index, token): whom to tell once that entry is committed. Invariant: ascending, above the commit.
+        uncommitted_bytes: of the payloads above the commit.
     """
 
     name = "leader"
@@ -66,12 +67,18 @@ class Leader:
         self._beat_ms = node.now_ms + node.config.beat_ms
         self._commit_at_beat = node.commit
         above = node.log.entries[node.commit - node.log.base_index :]
-        self._uncommitted_bytes = sum(len(entry.payload) for entry in above)
+        self.uncommitted_bytes = sum(len(entry.payload) for entry in above)
 
     @property
     def deadline_ms(self) -> int | None:
         """When the next beat is due."""
         return self._beat_ms
+
+    @property
+    def uncommitted_entries(self) -> int:
+        """How many entries wait for a majority, or for our own disk."""
+        node = self._node
+        return node.log.end - min(node.commit, node.durability.end)
 
     def start(self) -> None:
         """Fences the epoch."""
@@ -97,9 +104,9 @@ class Leader:
         problem = ""
         if len(event.payload) > config.entry_bytes_max:
             problem = f"{len(event.payload)} bytes are more than {config.entry_bytes_max}"
-        elif node.log.end - min(node.commit, node.durability.end) >= config.uncommitted_entries_max:
+        elif self.uncommitted_entries >= config.uncommitted_entries_max:
             problem = "too many proposals are uncommitted"
-        elif self._uncommitted_bytes + len(event.payload) > config.uncommitted_bytes_max:
+        elif self.uncommitted_bytes + len(event.payload) > config.uncommitted_bytes_max:
             problem = "too many bytes of proposals are uncommitted"
         if problem:
             node.emit(Dropped(event.token, problem))
@@ -109,7 +116,7 @@ class Leader:
 
     def _append(self, kind: int, payload: bytes) -> None:
         node = self._node
-        self._uncommitted_bytes += len(payload)
+        self.uncommitted_bytes += len(payload)
         node.append((Entry(node.log.end + 1, node.epoch, kind, payload),))
         if kind == MEMBERSHIP:
             self._follow_membership()
@@ -232,7 +239,7 @@ class Leader:
             return
         first = node.commit + 1
         for entry in log.slice(first, index, index - first + 1, 1 << 62):
-            self._uncommitted_bytes -= len(entry.payload)
+            self.uncommitted_bytes -= len(entry.payload)
         node.advance_commit(index)
         while self.tokens and self.tokens[0][0] <= index:
             at, token = self.tokens.popleft()
@@ -304,4 +311,4 @@ class Leader:
             assert node.commit < self.tokens[0][0] and self.tokens[-1][0] <= log.end
         assert not self.active or log.membership_index <= node.commit or log.memberships_above(node.commit) == 1
         assert self.active == (node.commit >= self._fence)
-        assert self._uncommitted_bytes >= 0
+        assert self.uncommitted_bytes >= 0

@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from rayqueue.actors.coordination.attendance import Attendance
-from rayqueue.actors.coordination.loop import CoordinatorLoop
+from rayqueue.actors.coordination.loop import CoordinatorLoop, LogCopy
 from rayqueue.actors.coordination.open_calls import OpenCalls
 from rayqueue.actors.coordination.quorum_links import QuorumLinks
-from rayqueue.actors.coordination.quorum_node import QuorumNode
 from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.config.broker import BrokerConfig
@@ -42,7 +41,7 @@ class Turns:
             lambda: ("127.0.0.1", 1),
             self.hub,
             Attendance(),
-            lambda now_ms, tell: QuorumNode(ME, store, links, bounds, tell, now_ms),
+            lambda: LogCopy(ME, store, links, bounds),
             self.calls,
             lambda state: None,
             lambda standing: None,
@@ -137,13 +136,19 @@ def test_why_the_quorum_refuses_another_voter_is_logged(turns: Turns, caplog: py
     assert "asked to add a learner (2/x): there are 1 learners already" in caplog.text
 
 
+@pytest.mark.parametrize("turns", [{"entry_bytes_max": 100}], indirect=True)
+def test_it_does_not_go_on_with_records_that_the_quorum_has_refused(turns: Turns) -> None:
+    with pytest.raises(RuntimeError, match="refused a proposal"):
+        turns.turn(turns.calls.begin(RegisterCoordinator(0, "x", "process", "long" * 100, 1, "node")))
+
+
 @pytest.fixture
 def unconfirmed(turns: Turns, monkeypatch: pytest.MonkeyPatch) -> Turns:
     """No majority confirms any more that this coordinator is the active one: another may be, and know better."""
     node = turns.loop.node
     assert node is not None
-    post = node.post
-    monkeypatch.setattr(node, "post", lambda event: None if isinstance(event, qe.Read) else post(event))
+    step = node.quorum.step
+    monkeypatch.setattr(node.quorum, "step", lambda event, now: [] if isinstance(event, qe.Read) else step(event, now))
     return turns
 
 
