@@ -34,7 +34,8 @@ def entry(e: Entry) -> str:
         return f"{e.index}@{e.epoch} fence"
     if e.kind == MEMBERSHIP:
         return f"{e.index}@{e.epoch} {members(decode_membership(e.payload))}"
-    return f"{e.index}@{e.epoch} {e.payload.decode()}"
+    what = e.payload.decode() if e.payload.isascii() else f"{len(e.payload)} bytes"
+    return f"{e.index}@{e.epoch} {what}"
 
 
 def entries(some: Sequence[Entry]) -> str:

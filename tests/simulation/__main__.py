@@ -1,4 +1,4 @@
-"""Runs simulated schedules: of the metadata quorum, of replicated partitions and of consumer groups.
+"""Runs simulated schedules: of the metadata quorum, whole coordinators, replicated partitions and consumer groups.
 
 The same seed is the same run.
 """
@@ -17,6 +17,8 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
+from tests.simulation.coordinators import mutants as coordinators_mutants
+from tests.simulation.coordinators import simulation as coordinators
 from tests.simulation.groups import mutants as groups_mutants
 from tests.simulation.groups import simulation as groups
 from tests.simulation.partitions import mutants as partitions_mutants
@@ -28,11 +30,13 @@ from tests.simulation.result import Result
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,
+    "coordinators": coordinators.Simulation,
     "partitions": partitions.Simulation,
     "groups": groups.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
+    "coordinators": coordinators_mutants.MUTANTS,
     "partitions": partitions_mutants.MUTANTS,
     "groups": groups_mutants.MUTANTS,
 }
@@ -65,7 +69,7 @@ def _tell(result: Result, args: argparse.Namespace) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("seed", type=int)
-    parser.add_argument("--only", choices=SIMULATIONS, help="this simulation; by default all three")
+    parser.add_argument("--only", choices=SIMULATIONS, help="this simulation; by default all")
     parser.add_argument("--count", type=int, default=1, help="so many seeds, from SEED on")
     parser.add_argument("--jobs", type=int, default=0, help="so many processes at once; by default one a core")
     parser.add_argument("--faults", default="", help="with --only: these kinds of faults, with commas between")

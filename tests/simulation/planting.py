@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 from unittest.mock import patch
 
 # Name -> what is replaced, where, by what.
-Mutants: TypeAlias = Mapping[str, tuple[Any, str, Callable[..., Any]]]
+Mutants: TypeAlias = Mapping[str, tuple[Any, str, Any]]
 
 
 @contextmanager

@@ -18,7 +18,7 @@ class Result(msgspec.Struct, kw_only=True):
     """How a run went.
 
     Attributes:
-        simulation: "quorum", "partitions" or "groups". problem: "": nothing was wrong.
+        simulation: "quorum", "coordinators", "partitions" or "groups". problem: "": nothing was wrong.
         counts: how much of what was done, such as {"acks": 812}. faults: a line for each that took effect.
         events: of the scheduler. seen: kinds of events, messages and effects, where they are counted.
     """

@@ -88,8 +88,8 @@ def register_broker(state: ClusterState, request: RegisterBroker, _: Surrounding
     """
     if request.broker_id < 0 or not 1 <= request.pool_size <= ALLOWED_POOL_SIZE_MAX:
         raise ConfigError(
-            f"a broker has an id from 0 and 1 to {ALLOWED_POOL_SIZE_MAX} replica actors, not id {request.broker_id} and "
-            f"{request.pool_size}"
+            f"a broker has an id from 0 and 1 to {ALLOWED_POOL_SIZE_MAX} replica actors, "
+            f"not id {request.broker_id} and {request.pool_size}"
         )
     known = state.brokers.get(request.broker_id)
     if known is not None and known.directory_id != request.directory_id:

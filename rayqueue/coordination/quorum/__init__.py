@@ -5,5 +5,6 @@ Begin with `machine`: its table says what leads from one role to another. The ro
 
 `events` says what the shell owes: it performs effects in order, and tells `Persisted(n)` once all disk effects up to
 number n are durable. Only then does the machine send what promises them: a vote, or that entries are here. The shell is
-`actors/coordination/loop.py`. `tests/scenarios/quorum` shows message by message what happens.
+`actors/coordination/loop.py`, by way of `coordination.node`.
+`tests/scenarios/quorum` shows message by message what happens.
 """

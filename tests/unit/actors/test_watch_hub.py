@@ -10,10 +10,11 @@ import pytest
 
 from rayqueue.actors.coordination import watch_hub
 from rayqueue.actors.coordination.published_log import BATCH_RECORDS_MAX
-from rayqueue.actors.coordination.watch_hub import WatchHub, WatchNews
+from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.coordination.events import Applied, Stalled, WatchEnded, WatchStarted
+from rayqueue.coordination.node_events import WatchNews
 from rayqueue.errors import BrokerNotAvailable, NotController, ProtocolError
 from rayqueue.protocol import codec
 from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello, Identity
