@@ -53,11 +53,12 @@ def cast_column(column: pa.ChunkedArray, field: pa.Field, topic: str) -> pa.Chun
             column = column.cast(said)
         if column.type == field.type:
             return column
-        if not pa.types.is_null(column.type) and _family(column.type) != _family(field.type):
+        if _family(column.type) != _family(field.type) or _parses_or_prints(column.type, field.type):
             raise _mismatch(field, given, topic, "the types do not go together")
         cast = column.cast(field.type)
-        if _may_lose(column.type, field.type):
-            _check_same(column, cast)
+        if _may_lose(column.type, field.type) and not _same(cast.cast(column.type), column):
+            lost = "their time of day" if pa.types.is_date(field.type) else "digits"
+            raise _mismatch(field, given, topic, f"values would lose {lost}")
     except (pa.ArrowException, OverflowError) as error:
         raise _mismatch(field, given, topic, str(error).splitlines()[0]) from error
     return cast
@@ -122,25 +123,52 @@ def _has_nat(rows: pa.Array) -> bool:
     return bool(pc.any(pc.equal(times.cast(pa.int64()), _NAT)).as_py())
 
 
-def _may_lose(given: pa.DataType, wanted: pa.DataType) -> bool:
-    """Whether Arrow's safe cast would drop digits without a word: it does for floats and inside nested types."""
+def _parses_or_prints(given: pa.DataType, wanted: pa.DataType) -> bool:
+    """Whether a cast would make numbers or times of text, or text of them, somewhere inside."""
     types = pa.types
-    if types.is_nested(given):
+    if types.is_dictionary(given):
+        return _parses_or_prints(given.value_type, wanted)
+    if isinstance(given, pa.BaseExtensionType):
+        return _parses_or_prints(given.storage_type, wanted)
+    if types.is_struct(given) and types.is_struct(wanted):
+        fields = {field.name: field.type for field in wanted}
+        return any(_parses_or_prints(f.type, fields[f.name]) for f in given if f.name in fields)
+    if types.is_map(given) and types.is_map(wanted):
+        return any(map(_parses_or_prints, (given.key_type, given.item_type), (wanted.key_type, wanted.item_type)))
+    families = [_family(given), _family(wanted)]
+    if families == ["list", "list"]:
+        return _parses_or_prints(given.value_type, wanted.value_type)
+    return families.count("text or bytes") == 1
+
+
+def _may_lose(given: pa.DataType, wanted: pa.DataType) -> bool:
+    """Whether Arrow's safe cast would drop digits without a word: it does for floats, dates and nested types."""
+    types = pa.types
+    if types.is_nested(given) or types.is_date(wanted) or types.is_float16(wanted):
         return True
     if types.is_floating(wanted):
         return bool(types.is_decimal(given) or (types.is_floating(given) and wanted.bit_width < given.bit_width))
     return bool(types.is_decimal(wanted) and types.is_floating(given))
 
 
-def _check_same(column: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
-    back = cast.cast(column.type)
-    if back.equals(column):
-        return
-    if pa.types.is_floating(column.type):
-        same = pc.or_(pc.equal(back, column), pc.and_(pc.is_nan(back), pc.is_nan(column)))
-        if pc.all(same, min_count=0).as_py():
-            return
-    raise pa.ArrowInvalid("values would lose digits")
+def _same(one: pa.ChunkedArray, other: pa.ChunkedArray) -> bool:
+    """Whether two columns of one type are equal, where a NaN, however deep it lies, equals a NaN."""
+    if one.equals(other):
+        return True
+    if not one.is_null().equals(other.is_null()):
+        return False
+    kind = one.type
+    if pa.types.is_floating(kind):
+        one, other = one.cast(pa.float64()), other.cast(pa.float64())  # Arrow compares no float16
+        same = pc.or_(pc.equal(one, other), pc.and_(pc.is_nan(one), pc.is_nan(other)))
+        return bool(pc.all(same, min_count=0).as_py())
+    if pa.types.is_struct(kind):
+        return all(map(_same, one.flatten(), other.flatten()))
+    if pa.types.is_map(kind):
+        pairs = pa.list_(kind.field(0))
+        return _same(one.cast(pairs), other.cast(pairs))
+    # No cast changes the length of a list.
+    return _family(kind) == "list" and _same(pc.list_flatten(one), pc.list_flatten(other))
 
 
 def _mismatch(field: pa.Field, given: pa.DataType, topic: str, why: str) -> SchemaMismatch:

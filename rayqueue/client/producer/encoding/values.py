@@ -2,12 +2,17 @@
 
 `pa.array` alone cuts 1.5 to 1 in a column of integers, microseconds in a column of milliseconds, drops fields that a
 struct does not have, and takes a datetime without a zone for UTC, where Python means local time.
+
+The one thing that is rounded is a number in a column of float32 or float16: Python has no such floats.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
+from decimal import Context, Decimal
+from fractions import Fraction
 from functools import lru_cache, partial
 from typing import Any
 
@@ -19,6 +24,8 @@ from rayqueue.client.times import instant
 Convert = Callable[[Any], Any]
 
 _MICROS = {"s": 1_000_000, "ms": 1000, "us": 1, "ns": 1}  # microseconds of a unit
+_DAY = {"s": 86_400, "ms": 86_400 * 10**3, "us": 86_400 * 10**6, "ns": 86_400 * 10**9}
+_INFINITE_FROM = {pa.float16(): 2.0**16 - 2.0**4, pa.float32(): 2.0**128 - 2.0**103}
 
 
 def exact_array(values: Sequence[Any], kind: pa.DataType | None) -> pa.Array:
@@ -44,6 +51,10 @@ def converter(kind: pa.DataType) -> Convert | None:
     types = pa.types
     if types.is_integer(kind):
         return _whole
+    if kind in _INFINITE_FROM:
+        return partial(_narrow_float, _INFINITE_FROM[kind])
+    if types.is_decimal(kind):
+        return partial(_decimal, Decimal(f"1e{-kind.scale}"), Context(prec=kind.precision, traps=[]))
     if types.is_timestamp(kind):
         return lambda value: _timestamp(value, kind)
     if types.is_date(kind):
@@ -51,8 +62,9 @@ def converter(kind: pa.DataType) -> Convert | None:
     if types.is_time(kind) or types.is_duration(kind):
         return lambda value: _clock(value, kind)
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        each = converter(kind.value_type)
-        return None if each is None else partial(_list, each)
+        if kind.value_type in _INFINITE_FROM:
+            return partial(_narrow_floats, _INFINITE_FROM[kind.value_type], kind.value_type.byte_width)
+        return partial(_list, converter(kind.value_type))
     if types.is_struct(kind):
         fields = {kind.field(i).name: converter(kind.field(i).type) for i in range(kind.num_fields)}
         return lambda value: _struct(value, fields)
@@ -67,9 +79,40 @@ def _each(value: Any, convert: Convert | None) -> Any:
 
 
 def _whole(value: Any) -> Any:
-    if isinstance(value, (float, np.floating)) and not value.is_integer():
-        raise ValueError(f"{value} is no whole number")
+    if type(value) is not int and isinstance(value, (float, np.floating, Decimal, Fraction)):
+        if not math.isfinite(value) or value != int(value):
+            raise ValueError(f"{value} is no whole number")
+        return int(value)
     return value
+
+
+def _narrow_float(infinite_from: float, value: Any) -> Any:
+    if isinstance(value, (float, int, np.number)) and infinite_from <= abs(float(value)) < math.inf:
+        raise ValueError(f"{value} is too large: it would become infinite")
+    return value
+
+
+def _narrow_floats(infinite_from: float, width: int, values: Any) -> Any:
+    """Embeddings are long: their values are looked at one by one only if all together are too large."""
+    if isinstance(values, np.ndarray):
+        if values.dtype.kind == "f" and values.itemsize <= width:
+            return values
+        values = values.tolist()
+    try:
+        small = math.hypot(*_list(None, values)) < infinite_from
+    except TypeError:  # a null among them, or something that is refused below
+        small = False
+    return values if small else _list(partial(_narrow_float, infinite_from), values)
+
+
+def _decimal(step: Decimal, digits: Context, value: Any) -> Any:
+    """Arrow's own check fails far from the column's scale: it makes 0.00 of 5e-45."""
+    if not isinstance(value, Decimal):
+        return value
+    made = digits.quantize(value, step)
+    if made.is_nan() or made != value:
+        raise ValueError(f"{value} does not fit {digits.prec} digits in steps of {step}")
+    return made
 
 
 def _timestamp(value: Any, kind: pa.TimestampType) -> Any:
@@ -87,11 +130,15 @@ def _clock(value: Any, kind: Any) -> Any:
     if isinstance(value, np.timedelta64):
         return _of_numpy(value, kind.unit)
     if isinstance(value, time):
+        if value.tzinfo is not None:
+            raise ValueError(f"{value} has a time zone, and a column of times of day has none")
         _check_fine(value, value.microsecond, 0, kind.unit)
     elif isinstance(value, timedelta):
         if value != value:
             return None
         _check_fine(value, value.microseconds, getattr(value, "nanoseconds", 0), kind.unit)
+    elif pa.types.is_time(kind) and not 0 <= _whole(value) < _DAY[kind.unit]:
+        raise ValueError(f"{value} {kind.unit} is no time of day")
     return _whole(value)
 
 
@@ -113,21 +160,24 @@ def _date(value: Any) -> Any:
     if isinstance(value, datetime):
         if value != value:
             return None
-        if value.time() != time(0):
+        if value.time() != time(0) or getattr(value, "nanosecond", 0):
             raise ValueError(f"{value} is no date: it has a time of day")
     elif not isinstance(value, date):
         _whole(value)
     return value
 
 
-def _list(convert: Convert, values: Any) -> list[Any]:
-    if isinstance(values, (str, bytes, Mapping)):
+def _list(convert: Convert | None, values: Any) -> Any:
+    # An iterator would be empty after the row was checked.
+    if type(values) is not list and isinstance(values, (str, bytes, Mapping, Iterator)):
         raise TypeError(f"a {type(values).__name__} is no list")
-    return [_each(value, convert) for value in values]
+    return values if convert is None else [_each(value, convert) for value in values]
 
 
 def _struct(value: Any, fields: dict[str, Convert | None]) -> dict[str, Any]:
     given = dict(map(_pair, _items(value)))
+    if len(given) < len(value):
+        raise ValueError("a field stands twice")
     unknown = given.keys() - fields.keys()
     if unknown:
         raise ValueError(f"there is no field {sorted(map(str, unknown))[0]!r}")
