@@ -122,7 +122,7 @@ class LazyMessage(Message, frozen=True, eq=False, gc=True):
         """The value.
 
         Raises:
-            SerializationError: the deserializer failed.
+            SerializationError: the deserializer failed, or Python cannot hold a column's value (a year after 9999).
         """
         return self._rows.values[self._row]
 

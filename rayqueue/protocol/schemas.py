@@ -80,6 +80,11 @@ def plain_type(kind: pa.BaseExtensionType) -> pa.DataType:
     return made
 
 
+def leaf_types(kind: pa.DataType) -> list[pa.DataType]:
+    """The types inside lists, maps and structs, however deep; of any other type, itself."""
+    return [leaf for i in range(kind.num_fields) for leaf in leaf_types(kind.field(i).type)] or [kind]
+
+
 def _is_plain(kind: pa.DataType) -> bool:
     types = pa.types
     return (

@@ -314,3 +314,19 @@ def test_mapped_values_lie_in_the_mapping_of_the_segment(world: World, mapped: b
             ranges.append((int(low, 16), int(high, 16)))
     inside = [any(low <= at and at + size <= high for low, high in ranges) for at, size in values_in(table)]
     assert inside and all(inside) == mapped and any(inside) == mapped
+
+
+def test_a_value_that_python_cannot_hold_fails_alone(world: World) -> None:
+    table = pa.table({"at": pa.array([0, 1_700_000_000_000, 1], pa.timestamp("s"))})
+    topic = world.topic(schema=table.schema)
+    world.rows(topic, table)
+    before, beyond, after = take(world.consumer(topic), 3)
+    assert (before.value["at"].second, after.value["at"].second) == (0, 1)
+    with pytest.raises(SerializationError, match=r"column 'at' .* offset 1 "):
+        _ = beyond.value
+
+
+def test_no_topic_has_a_time_zone_that_cannot_be_read(world: World) -> None:
+    world.topic(schema=pa.schema([(zone, pa.timestamp("s", zone)) for zone in ("Europe/Berlin", "+02:00")]))
+    with pytest.raises(SchemaMismatch, match="Europe/Berln"):
+        world.topic(schema=pa.schema([("at", pa.list_(pa.timestamp("s", "Europe/Berln")))]))

@@ -27,7 +27,7 @@ from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFa
 from rayqueue.protocol.messages.logs import LogDescription
 from rayqueue.protocol.messages.metadata import MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.messages.topics import TopicSpec
-from rayqueue.protocol.schemas import deserialize_schema, serialize_schema, typed_log_schema
+from rayqueue.protocol.schemas import deserialize_schema, leaf_types, serialize_schema, typed_log_schema
 
 
 def topic_spec(topic: NewTopic) -> TopicSpec:
@@ -72,7 +72,22 @@ def _columns(schema: Any) -> pa.Schema | None:
         raise SchemaMismatch(
             f"schema is a pyarrow.Schema, not {type(schema).__name__}: pa.schema([('name', pa.string()), ...])"
         )
-    return pa.schema(list(typed_log_schema(schema))[:-1])
+    columns = pa.schema(list(typed_log_schema(schema))[:-1])
+    for field in columns:
+        _check_zones(field)
+    return columns
+
+
+def _check_zones(field: pa.Field) -> None:
+    """Arrow takes any text for a time zone, and looks it up only when a value is read."""
+    for kind in filter(pa.types.is_timestamp, leaf_types(field.type)):
+        try:
+            pa.scalar(0, kind).as_py()
+        except (pa.ArrowException, KeyError, ValueError) as error:
+            raise SchemaMismatch(
+                f"column {field.name!r} has the unknown time zone {kind.tz!r}: give one such as 'UTC', 'Europe/Berlin' "
+                "or '+02:00'"
+            ) from error
 
 
 def check_column(

@@ -18,6 +18,8 @@ from rayqueue.protocol.small_batches import Records
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 _UNMADE = object()
+# What Arrow raises for a value that Python has nothing for: a year after 9999, a time zone that is unknown here.
+NO_PYTHON_VALUE = (pa.ArrowException, OverflowError, ValueError, KeyError)
 
 
 class Rows:
@@ -73,7 +75,11 @@ class Rows:
     def values(self) -> Any:
         """bytes | None, or what the deserializer makes; on a typed topic a dict."""
         if self._layout.typed:
-            return pa.Table.from_batches(self._batches).select(self._layout.value_columns).to_pylist()
+            table = pa.Table.from_batches(self._batches).select(self._layout.value_columns)
+            try:
+                return table.to_pylist()
+            except NO_PYTHON_VALUE:
+                return _RowByRow(self, table)
         values = self._column("value")
         return values if self._value_deserializer is None else Made(self, values, self._value_deserializer, "value")
 
@@ -181,6 +187,30 @@ def rows_of(
     """A run's records."""
     kind = Rows if run.offsets is None else SparseRows
     return kind(layout, partition, run, value_deserializer, key_deserializer)
+
+
+class _RowByRow:
+    """Values of a typed topic among which is one that Python cannot hold: only its own record fails."""
+
+    def __init__(self, rows: Rows, table: pa.Table) -> None:
+        self._rows = rows
+        self._table = table
+        self._made: dict[int, Any] = {}
+
+    def __getitem__(self, row: int) -> Any:
+        if row not in self._made:
+            self._made[row] = {name: self._make(row, name) for name in self._table.column_names}
+        return self._made[row]
+
+    def _make(self, row: int, name: str) -> Any:
+        rows, column = self._rows, self._table[name]
+        try:
+            return column[row].as_py()
+        except NO_PYTHON_VALUE as error:
+            raise SerializationError(
+                f"Python has no value for column {name!r} ({column.type}) of {rows.topic}-{rows.partition} "
+                f"offset {rows.offset_of(row)} ({error}): consume_arrow gives it as it is"
+            ) from error
 
 
 class Made:
