@@ -80,7 +80,8 @@ class _FormatType(click.ParamType):  # type: ignore[type-arg]
     "--group",
     metavar="NAME",
     help="As a member of this consumer group: its share of the partitions, from what the group has committed; -o start "
-    "or end is for partitions where that is nothing. What was printed is committed.",
+    "or end is for partitions where that is nothing. What was printed is committed. Lines are appended to FILE; a "
+    "Parquet FILE must be new.",
 )
 @click.option("-f", "--format", "render", type=_FormatType(), help=r"How to print a record; else '%v\n'.")
 @click.option(
@@ -106,18 +107,19 @@ def consume(
     names = [name for name in topics.split(",") if name]
     if not names:
         raise click.UsageError("give a topic")
+    parquet_file = file if kind == "parquet" else None
     if group is not None:
-        _check_group_use(partitions, start)
+        _check_group_use(partitions, start, parquet_file)
     settings = client_keywords(connection)
 
     from rayqueue.cli.topic_facts import KeyColumns
     from rayqueue.consumer import Consumer
 
     key_columns = KeyColumns(connection)
-    sink = _sink(kind, file, render or compile_format("%v\\n"), key_columns)
+    sink = _sink(kind, file, render or compile_format("%v\\n"), key_columns, append=group is not None)
     written = 0
     try:
-        with Consumer(**settings, auto_offset_reset=start.reset, **_of_group(group, file)) as consumer:
+        with Consumer(**settings, auto_offset_reset=start.reset, **_of_group(group, parquet_file)) as consumer:
             there = join(consumer, names) if group is not None else begin(consumer, names, partitions, start)
             with progress_bar("consuming", _total(there, count, exit_at_end), wanted=file is not None) as advance:
                 for table in tables(consumer, count, exit_at_end):
@@ -141,9 +143,9 @@ def consume(
         )
 
 
-def _of_group(group: str | None, file: str | None) -> dict[str, Any]:
-    """Settings of a member. What goes into a file is committed when that is whole."""
-    return {} if group is None else {"group_id": group, "enable_auto_commit": file is None}
+def _of_group(group: str | None, parquet_file: str | None) -> dict[str, Any]:
+    """Settings of a member. Lines are committed as they go out, a Parquet file when it is whole."""
+    return {} if group is None else {"group_id": group, "enable_auto_commit": parquet_file is None}
 
 
 def client_keywords(connection: Connection) -> dict[str, Any]:
@@ -165,18 +167,22 @@ def _kind(kind: str | None, as_json: bool, file: str | None, render: Render | No
     return chosen
 
 
-def _sink(kind: str, file: str | None, render: Render, key_column: KeyColumn) -> Sink:
+def _sink(kind: str, file: str | None, render: Render, key_column: KeyColumn, *, append: bool) -> Sink:
     from rayqueue.cli.record_sinks import LineSink, ParquetSink
 
     if kind == "parquet":
         return ParquetSink(Path(file)) if file else ParquetSink(None, output.binary_stdout())
     chosen = render_json if kind == "json" else render
     if file:
-        return LineSink(Path(file), chosen, key_column)
+        return LineSink(Path(file), chosen, key_column, append=append)
     return LineSink(output.binary_stdout(), chosen, key_column)
 
 
-def _check_group_use(partitions: tuple[int, ...], start: Start) -> None:
+def _check_group_use(partitions: tuple[int, ...], start: Start, parquet_file: str | None) -> None:
+    if parquet_file is not None and Path(parquet_file).is_file() and Path(parquet_file).stat().st_size:
+        raise click.UsageError(
+            f"{parquet_file} exists, and a group does not read again what it has committed: give a new FILE"
+        )
     if partitions:
         raise click.UsageError("--group shares the partitions among its members: leave out --partition")
     if start.kind not in ("start", "end"):

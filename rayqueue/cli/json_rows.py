@@ -7,6 +7,7 @@ import base64
 import datetime
 import decimal
 import difflib
+import math
 import re
 from collections.abc import Callable
 from typing import Any
@@ -14,8 +15,9 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
+from rayqueue.client.producer.encoding.values import exact_array
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE
+from rayqueue.protocol.schemas import TIMESTAMP_TYPE, leaf_types
 
 Convert = Callable[[Any], Any]
 
@@ -24,9 +26,13 @@ _RECORD_ONLY = frozenset({"topic", "partition", "offset", "key", "headers"})
 _RECORD = _RECORD_ONLY | {"value", "timestamp"}
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
-_NANOSECONDS = re.compile(r"(.+\.\d{6})(\d{3})(\D.*)?")
+_MICROSECOND = datetime.timedelta(microseconds=1)
+_BELOW_MILLISECONDS = re.compile(r"(?<=[.,]\d{3})\d+")
+_NANOSECONDS = re.compile(r"(.+[.,]\d{6})(\d+)(\D.*)?")
 
 _decode_json = msgspec.json.Decoder().decode
+# Slower, for topics with decimals: they may have more digits than a float.
+_decode_all_digits = msgspec.json.Decoder(float_hook=decimal.Decimal).decode
 # What pyarrow raises for a value that is not of the type, and what the converters below raise.
 _UNFIT = (pa.ArrowException, TypeError, ValueError, ArithmeticError, AttributeError, msgspec.ValidationError)
 
@@ -47,7 +53,8 @@ def parse_rows(chunk: bytes, columns: pa.Schema, first: int, key_column: str = "
     Raises:
         SchemaMismatch: a line is no object, or does not fit the columns; the message names line and column.
     """
-    numbers, given = _objects(chunk, first)
+    decimals = any(map(pa.types.is_decimal, leaf_types(pa.struct(columns))))
+    numbers, given = _objects(chunk, first, _decode_all_digits if decimals else _decode_json)
     rows = [
         _unwrapped(row, number, columns, key_column) if _is_record(row, columns) else row
         for number, row in zip(numbers, given, strict=True)
@@ -56,7 +63,7 @@ def parse_rows(chunk: bytes, columns: pa.Schema, first: int, key_column: str = "
     for number, row in zip(numbers, rows, strict=True):
         if not row.keys() <= known:
             raise _unknown_column(number, row, columns)
-    arrays = {field.name: _column([row.get(field.name) for row in rows], field, numbers) for field in columns}
+    arrays = [_column([row.get(f.name) for row in rows], f, numbers, converter(f.type)) for f in columns]
     table = pa.table(arrays, schema=columns)
     stamped = sum("timestamp" in row for row in rows)
     if not stamped:
@@ -66,16 +73,16 @@ def parse_rows(chunk: bytes, columns: pa.Schema, first: int, key_column: str = "
             f"some of the lines from {first} on have a timestamp and some have none: give all or none one"
         )
     field = pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)
-    return table.append_column(field, _column([row["timestamp"] for row in rows], field, numbers))
+    return table.append_column(field, _column([row["timestamp"] for row in rows], field, numbers, _record_time))
 
 
-def _objects(chunk: bytes, first: int) -> tuple[list[int], list[dict[str, Any]]]:
+def _objects(chunk: bytes, first: int, decode: Convert) -> tuple[list[int], list[dict[str, Any]]]:
     numbers, rows = [], []
     for number, line in enumerate(chunk.split(b"\n"), first):
         if not line.strip():
             continue
         try:
-            row = _decode_json(line)
+            row = decode(line)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise SchemaMismatch(f"line {number} is not JSON: {error}") from None
         if not isinstance(row, dict):
@@ -125,11 +132,10 @@ def _unknown_column(number: int, row: dict[str, Any], columns: pa.Schema) -> Sch
     return SchemaMismatch(f"line {number}: {name!r} is not a column of the topic; {hint}")
 
 
-def _column(values: list[Any], field: pa.Field, numbers: list[int]) -> pa.Array:
+def _column(values: list[Any], field: pa.Field, numbers: list[int], convert: Convert | None) -> pa.Array:
     """One column's values in its type."""
-    convert = converter(field.type)
     try:
-        array = pa.array([None if v is None else convert(v) for v in values] if convert else values, field.type)
+        array = exact_array([None if v is None else convert(v) for v in values] if convert else values, field.type)
     except _UNFIT:
         at, reason = _culprit(values, field, convert)
         raise SchemaMismatch(
@@ -144,23 +150,25 @@ def _culprit(values: list[Any], field: pa.Field, convert: Convert | None) -> tup
     """The first value that does not fit, and why."""
     for at, value in enumerate(values):
         try:
-            pa.array([convert(value) if convert and value is not None else value], field.type)
+            exact_array([_apply(convert, value)], field.type)
         except _UNFIT as error:
             return at, f" ({error})"
     return 0, ""
 
 
 def converter(kind: pa.DataType) -> Convert | None:
-    """From what JSON has to what `pa.array` takes for this type; None where that is the same."""
+    """From what JSON has to what `exact_array` takes for this type; None where that is the same."""
     types = pa.types
+    if types.is_floating(kind):
+        return _float
     if types.is_timestamp(kind):
         return lambda value: _timestamp(value, kind)
     if types.is_date(kind):
         return datetime.date.fromisoformat
     if types.is_time(kind):
-        return datetime.time.fromisoformat
+        return lambda value: _time(value, kind.unit)
     if types.is_duration(kind):
-        return lambda value: msgspec.convert(value, datetime.timedelta) if isinstance(value, str) else value
+        return lambda value: _duration(value, kind.unit)
     if types.is_decimal(kind):
         return lambda value: decimal.Decimal(str(value))
     if types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind):
@@ -180,24 +188,51 @@ def _apply(convert: Convert | None, value: Any) -> Any:
 
 
 def _each(convert: Convert | None) -> Convert | None:
-    return None if convert is None else lambda value: [_apply(convert, item) for item in value]
+    def each(value: Any) -> Any:
+        if not isinstance(value, list):
+            raise TypeError(f"a {type(value).__name__} is no list")
+        return [_apply(convert, item) for item in value]
+
+    return None if convert is None else each
 
 
 def _map(key: Convert | None, item: Convert | None) -> Convert:
     def convert(value: Any) -> Any:
-        pairs = value.items() if isinstance(value, dict) else value
-        return [(_apply(key, name), _apply(item, content)) for name, content in pairs]
+        if isinstance(value, dict):
+            value = value.items()
+        elif not isinstance(value, list) or not all(isinstance(pair, list) for pair in value):
+            raise TypeError("a map is an object, or a list of [key, value]")
+        return [(_apply(key, name), _apply(item, content)) for name, content in value]
 
     return convert
+
+
+def _float(value: Any) -> Any:
+    if type(value) is float:
+        return value
+    if isinstance(value, decimal.Decimal) and math.isfinite(value):
+        return float(value)
+    return float(value) if value in ("NaN", "Infinity", "-Infinity") else value
+
+
+def _without_nanoseconds(text: str, unit: str) -> tuple[str, int]:
+    """A time down to its microseconds, where Python's end, and the nanoseconds behind them."""
+    fine = _NANOSECONDS.fullmatch(text)
+    if fine is None:
+        return text, 0
+    digits = fine[2].rstrip("0")
+    if digits and unit != "ns":
+        raise ValueError("the column has no nanoseconds, the value has some")
+    if len(digits) > 3:
+        raise ValueError("the value is finer than nanoseconds")
+    return fine[1] + (fine[3] or ""), int(digits.ljust(3, "0"))
 
 
 def _timestamp(value: Any, kind: pa.DataType) -> Any:
     """Text in ISO 8601, without a zone in the column's (UTC); numbers count the column's unit."""
     if not isinstance(value, str):
         return value
-    nanoseconds = 0
-    if fine := _NANOSECONDS.fullmatch(value):
-        value, nanoseconds = fine[1] + (fine[3] or ""), int(fine[2])
+    value, nanoseconds = _without_nanoseconds(value, kind.unit)
     moment = datetime.datetime.fromisoformat(value[:-1] + "+00:00" if value[-1:] in ("Z", "z") else value)
     if kind.tz is None and moment.tzinfo is not None:
         raise ValueError("the column has no time zone, the value has one")
@@ -205,9 +240,30 @@ def _timestamp(value: Any, kind: pa.DataType) -> Any:
     moment = moment if moment.tzinfo else moment.replace(tzinfo=datetime.timezone.utc)
     if not nanoseconds:
         return moment if kind.tz else moment.replace(tzinfo=None)
-    if kind.unit != "ns":
-        raise ValueError("the column has no nanoseconds, the value has some")
-    return (moment - _EPOCH) // datetime.timedelta(microseconds=1) * 1000 + nanoseconds
+    return (moment - _EPOCH) // _MICROSECOND * 1000 + nanoseconds
+
+
+def _record_time(value: Any) -> Any:
+    """A record's own timestamp is cut to milliseconds, as by `produce`."""
+    if isinstance(value, str):
+        return _timestamp(_BELOW_MILLISECONDS.sub("", value), TIMESTAMP_TYPE)
+    return math.floor(value) if isinstance(value, (float, decimal.Decimal)) else value
+
+
+def _time(value: str, unit: str) -> Any:
+    value, nanoseconds = _without_nanoseconds(value, unit)
+    clock = datetime.time.fromisoformat(value)
+    return exact_array([clock], pa.time64("ns"))[0].value + nanoseconds if nanoseconds else clock
+
+
+def _duration(value: Any, unit: str) -> Any:
+    """Text in ISO 8601; numbers count the column's unit."""
+    if not isinstance(value, str):
+        return value
+    value, nanoseconds = _without_nanoseconds(value, unit)
+    if nanoseconds:
+        raise ValueError("a duration that is finer than microseconds is a number of nanoseconds")
+    return msgspec.convert(value, datetime.timedelta)
 
 
 def _binary(value: Any) -> bytes:

@@ -9,7 +9,8 @@ from typing import IO, Any, Protocol
 
 import pyarrow as pa
 
-from rayqueue.cli.record_format import Render, Row, textual
+from rayqueue.cli.json_values import json_values
+from rayqueue.cli.record_format import Render, Row
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.schemas import RESERVED_COLUMNS
 
@@ -33,8 +34,11 @@ class Sink(Protocol):
 class LineSink:
     """Records on a stream of bytes, each rendered by itself; or in a file, which is touched when there is one."""
 
-    def __init__(self, to: IO[bytes] | Path, render: Render, key_column: KeyColumn | None = None) -> None:
-        """key_column: asked about typed topics."""
+    def __init__(
+        self, to: IO[bytes] | Path, render: Render, key_column: KeyColumn | None = None, *, append: bool = False
+    ) -> None:
+        """key_column: asked about typed topics. append: what the file has stays."""
+        self._mode = "ab" if append else "wb"
         self._key_column = key_column
         self._path = to if isinstance(to, Path) else None
         self._stream = None if isinstance(to, Path) else to
@@ -43,7 +47,7 @@ class LineSink:
     def write(self, table: pa.Table) -> None:
         if self._stream is None:
             assert self._path is not None
-            self._stream = open(self._path, "wb")  # noqa: SIM115 - `finish` closes it
+            self._stream = open(self._path, self._mode)  # noqa: SIM115 - `finish` closes it
         self._stream.write(b"".join([self._render(row) for row in rows(table, self._key_column)]))
         self._stream.flush()
 
@@ -123,17 +127,9 @@ def _typed_keys(table: pa.Table, topics: list[str], key_column: KeyColumn) -> li
 
 
 def _objects(table: pa.Table) -> list[dict[str, Any]]:
-    """Rows of a typed topic; bytes as text where they are text, so that JSON shows them as people wrote them."""
-    objects: list[dict[str, Any]] = table.to_pylist()
-    for name in [field.name for field in table.schema if _is_bytes(field.type)]:
-        for row in objects:
-            row[name] = textual(row[name])
-    return objects
-
-
-def _is_bytes(kind: pa.DataType) -> bool:
-    types = pa.types
-    return bool(types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind))
+    """Rows of a typed topic, for JSON."""
+    names = table.column_names
+    return [dict(zip(names, row, strict=True)) for row in zip(*map(json_values, table.columns), strict=True)]
 
 
 def _values(table: pa.Table, name: str) -> list[Any]:
@@ -141,6 +137,5 @@ def _values(table: pa.Table, name: str) -> list[Any]:
 
 
 def _is_plain(table: pa.Table) -> bool:
-    """Whether these are records of a topic without columns of its own (a typed one may call a column `value`)."""
-    own = [name for name in table.column_names if name not in RESERVED_COLUMNS]
-    return own == ["value"] and pa.types.is_binary(table.schema.field("value").type)
+    """Whether these are records of a topic without columns of its own: a typed one may have `value`, never `key`."""
+    return "key" in table.column_names

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
 from rayqueue.errors import ConfigError
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, RESERVED_COLUMNS
 
 _ALIASES = {
     "str": "string",
@@ -102,24 +102,27 @@ def _split(text: str) -> list[str]:
     return [part for part in parts if part.strip()]
 
 
-def read_schema_file(path: str) -> pa.Schema:
+def read_schema_file(path: str) -> pa.Schema | None:
     """The schema in a file: Parquet, Arrow (file, stream or schema message), or JSON.
 
     JSON is `{"name": "type", ...}`, or a list of `{"name": ..., "type": ..., "nullable": true}`. The log's `timestamp`
-    and what pandas notes are left out, so a file that rayqueue wrote can be given.
+    and what pandas notes are left out, and of a file that rayqueue wrote the columns that say where a record stood.
+    None: the file has plain records, whose topic needs no schema.
 
     Raises:
         ConfigError: no schema can be read from it. OSError: the file cannot be read.
     """
-    data = Path(path).read_bytes()
-    if data[:4] == b"PAR1":
-        import pyarrow.parquet as pq
+    with open(path, "rb") as file:
+        magic = file.peek(6)
+        if magic.startswith(b"PAR1"):
+            import pyarrow.parquet as pq
 
-        return _columns(pq.read_schema(path))
-    if data[:6] == b"ARROW1":
-        return _columns(pa.ipc.open_file(data).schema)
-    if data[:4] == b"\xff\xff\xff\xff":
-        return _columns(pa.ipc.read_schema(pa.py_buffer(data)))
+            return _columns(pq.read_schema(path))
+        if magic.startswith(b"ARROW1"):
+            return _columns(pa.ipc.open_file(path if file.seekable() else file.read()).schema)
+        if magic.startswith(b"\xff\xff\xff\xff"):
+            return _columns(pa.ipc.open_stream(file).schema)
+        data = file.read()
     try:
         return _from_json(json.loads(data))
     except ValueError as error:
@@ -130,8 +133,13 @@ def read_schema_file(path: str) -> pa.Schema:
         ) from None
 
 
-def _columns(schema: pa.Schema) -> pa.Schema:
-    return pa.schema([field for field in schema if field.name != "timestamp"])
+def _columns(schema: pa.Schema) -> pa.Schema | None:
+    # In somebody else's file a column such as `offset` is data: it stays, and is refused by its name.
+    names, place = set(schema.names), {"topic", "partition", "offset"}
+    if names - place == set(DEFAULT_SCHEMA.names):
+        return None
+    left_out = RESERVED_COLUMNS - {"key", "headers"} if place <= names else {"timestamp"}
+    return pa.schema([field for field in schema if field.name not in left_out])
 
 
 def _from_json(value: Any) -> pa.Schema:

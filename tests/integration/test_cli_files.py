@@ -33,6 +33,20 @@ def shell(cluster, tmp_path):
     return shell_in(cluster, tmp_path)
 
 
+def test_a_group_never_overwrites_what_it_has_committed(run, topic, tmp_path):
+    def consume(value, name, status=0):
+        run("topic", "produce", topic, "-p", "0", input=value)
+        return run("topic", "consume", topic, str(tmp_path / name), "-G", topic, "-o", "start", "-e", status=status)
+
+    consume("a", "lines")
+    consume("b", "lines")
+    consume("c", "one.parquet")
+    assert "give a new FILE" in consume("d", "one.parquet", status=2).stderr
+    consume("e", "no/such/directory", status=1)
+    consume("f", "lines")
+    assert (tmp_path / "lines").read_text().split() == list("abdef")
+
+
 def test_log_dump_and_verify(run, shell, cluster, topic, admin, tmp_path):
     shell(f"printf 'k:v\\n' | rayqueue topic produce {topic} -k : -p 0")
     path = admin.describe_topic(topic).partitions[0].path

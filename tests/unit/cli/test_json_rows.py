@@ -74,6 +74,11 @@ VALUES = [
     (pa.binary(), b"text"),
     (pa.binary(), b"\xff\x00"),
     (pa.binary(2), b"xy"),
+    (pa.list_(pa.binary()), [b"hi", b"\xff"]),
+    (pa.float64(), float("inf")),
+    (pa.time64("ns"), 1),
+    (pa.timestamp("s"), 1_700_000_000_000),
+    (pa.timestamp("s", "Africa/Monrovia"), 0),
     (pa.decimal128(7, 2), decimal.Decimal("12.50")),
     (pa.date32(), datetime.date(2013, 1, 1)),
     (pa.time64("us"), datetime.time(5, 6, 7, 8)),
@@ -170,3 +175,36 @@ def test_a_column_called_value_is_no_record():
 def test_records_that_do_not_fit_say_why(line, key_column, about):
     with pytest.raises(SchemaMismatch, match=about):
         parse_rows(line, COLUMNS, 3, key_column)
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        (b"19.99", pa.int64()),
+        (b'{"typo":3}', pa.struct([("a", pa.int64())])),
+        (b'"abc"', pa.list_(pa.binary())),
+        (b'["kv"]', pa.map_(pa.string(), pa.string())),
+        (b'"2013-01-01T00:00:00.0000001"', pa.timestamp("us")),
+        (b'"PT0.0000001S"', pa.duration("ns")),
+    ],
+)
+def test_what_would_be_changed_is_refused(text, kind):
+    with pytest.raises(SchemaMismatch, match="line 2"):
+        parse_rows(b'{}\n{"x":%s}' % text, pa.schema([("x", kind)]), 1)
+
+
+def test_a_decimal_keeps_more_digits_than_a_float_has():
+    columns = pa.schema([("x", pa.decimal128(20, 2)), ("f", pa.float64())])
+    (row,) = parse_rows(b'{"x":12345678901234567.89,"f":0.1}', columns, 1).to_pylist()
+    assert row == {"x": decimal.Decimal("12345678901234567.89"), "f": 0.1}
+
+
+def test_the_timestamp_of_a_record_is_cut_to_milliseconds():
+    table = parse_rows(b'{"timestamp":"1970-01-01T00:00:00.001999Z"}\n{"timestamp":1.5}', COLUMNS, 1)
+    assert table["timestamp"].cast(pa.int64()).to_pylist() == [1, 1]
+
+
+def test_a_typed_topic_whose_only_column_is_bytes_called_value():
+    table = pa.table({"value": [b"x"]})
+    printed = b"".join(map(render_json, rows(consumed(table))))
+    assert parse_rows(printed, table.schema, 1).select(["value"]).equals(table)

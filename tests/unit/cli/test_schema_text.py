@@ -1,12 +1,14 @@
 """Schemas on the command line."""
 
 import json
+import tracemalloc
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from rayqueue.cli.schema_text import parse_schema, parse_type, read_schema_file
+from rayqueue.client.consumer.layout import DEFAULT_TABLE_SCHEMA, PLACE
 from rayqueue.errors import ConfigError
 
 
@@ -99,3 +101,23 @@ def test_a_file_without_a_schema(tmp_path):
     (tmp_path / "y").write_text('["a"]')
     with pytest.raises(ConfigError, match="JSON schema"):
         read_schema_file(str(tmp_path / "y"))
+
+
+def test_where_a_record_stood_is_no_column(tmp_path):
+    foreign = SCHEMA.append(pa.field("offset", pa.int64()))
+    for written, read in ((pa.schema([*PLACE, *SCHEMA]), SCHEMA), (DEFAULT_TABLE_SCHEMA, None), (foreign, foreign)):
+        pq.write_table(written.empty_table(), tmp_path / "x")
+        assert read_schema_file(str(tmp_path / "x")) == read
+
+
+@pytest.mark.parametrize("writer", [pq.ParquetWriter, pa.ipc.new_file, pa.ipc.new_stream])
+def test_the_rows_of_a_file_are_not_read(tmp_path, writer):
+    table, path = pa.table({"a": range(500_000)}), tmp_path / "x"
+    with writer(path, table.schema) as opened:
+        opened.write_table(table)
+    tracemalloc.start()
+    try:
+        assert read_schema_file(str(path)) == table.schema
+        assert tracemalloc.get_traced_memory()[1] < path.stat().st_size
+    finally:
+        tracemalloc.stop()
