@@ -83,7 +83,8 @@ def from_parquet(
     Raises:
         UnknownTopicOrPartition: there is no such topic, or it has fewer partitions than the archive.
         SchemaMismatch: a file's columns do not fit the topic; nothing was written.
-        ArchiveMismatch: it is no Parquet file, or there are archives of several topics, or files that overlap.
+        ArchiveMismatch: it is no Parquet file, or there are archives of several topics, or files that overlap; or the
+            topic is compacted, and has another number of partitions than the archived one had.
         OSError: the file system refuses, or there is nothing.
     """
     with connected(settings) as (client, connection):
@@ -96,6 +97,7 @@ def from_parquet(
     files = _files(found, base, rule, load_id, producer_topic.schema)
     _check_schemas(files, producer_topic, key_column)
     chains = _chains(files, target)
+    _check_keys_stay(files, producer_topic, target, compacted="compact" in info.configs.get("cleanup.policy", ""))
     with ExitStack() as stack:
         count = min(positive(threads, "threads"), len(chains))
         writers = [stack.enter_context(RowWriter(target)) for _ in range(count)]
@@ -110,7 +112,7 @@ class _File(NamedTuple):
     Attributes:
         work: names the work of writing it, whoever does it. schema: of its rows, with those columns that stand in its
             path. batch_rows: as many as make a table of some megabytes.
-        archived: of what `to_parquet` wrote, its facts.
+        archived: of what `to_parquet` wrote, its facts. has_keys: whether it has a column `key` that is not all null.
     """
 
     path: str
@@ -119,6 +121,7 @@ class _File(NamedTuple):
     in_path: dict[str, pa.Scalar]
     batch_rows: int
     archived: dict[str, Any] | None
+    has_keys: bool
 
 
 def _files(filesystem: fs.FileSystem, base: str, rule: str, load_id: str, wanted: pa.Schema) -> list[_File]:
@@ -160,7 +163,14 @@ def _look_at(filesystem: fs.FileSystem, rule: str, load_id: str, wanted: pa.Sche
         in_path = _in_path(info.path, [field for field in wanted if field.name not in schema.names])
         for name, value in in_path.items():
             schema = schema.append(pa.field(name, value.type))
-        return _File(info.path, f"{load_id} {work}" if load_id else work, schema, in_path, rows, facts)
+        work = f"{load_id} {work}" if load_id else work
+        return _File(info.path, work, schema, in_path, rows, facts, _has_keys(metadata))
+
+
+def _has_keys(metadata: pq.FileMetaData) -> bool:
+    places = [n for n in range(metadata.num_columns) if metadata.schema.column(n).path == "key"]
+    chunks = (metadata.row_group(group).column(n) for n in places for group in range(metadata.num_row_groups))
+    return any(chunk.statistics is None or chunk.statistics.num_values for chunk in chunks)
 
 
 def _in_path(path: str, missing: Sequence[pa.Field]) -> dict[str, pa.Scalar]:
@@ -206,6 +216,21 @@ def _chains(files: Sequence[_File], target: WriteTarget) -> list[list[_File]]:
             raise ArchiveMismatch(f"{before.path} and {file.path} hold the same records: remove one of them")
         chain.append(file)
     return list(chains.values())
+
+
+def _check_keys_stay(files: Sequence[_File], topic: ProducerTopic, target: WriteTarget, *, compacted: bool) -> None:
+    """An archive's records go back where they were, and a key's later ones where the number of partitions says."""
+    had = max((file.archived["partitions"] for file in files if file.archived), default=target.partitions)
+    keyed = topic.route_column if topic.typed else any(file.has_keys for file in files if file.archived)
+    if had == target.partitions or not keyed or not topic.partitioner.uses_keys:
+        return
+    split = (
+        f"the archived topic had {had} partitions, and {target.topic!r} has {target.partitions}: later records of a "
+        "key may go to another partition than the restored ones"
+    )
+    if compacted:
+        raise ArchiveMismatch(f"{split}, and never replace or delete them. Restore into a topic that has {had}")
+    log.warning("%s, and be read before them. A topic that has %d keeps them together", split, had)
 
 
 def _load(filesystem: fs.FileSystem, topic: str, writer: RowWriter, chain: Sequence[_File]) -> list[RowsWritten]:

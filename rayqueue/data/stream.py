@@ -71,7 +71,7 @@ def stream_topic(
     due = Trigger.of(trigger)
     positive(max_records, "max_records")
     check_on_missing(on_missing)
-    member = {name: settings.pop(name) for name in _OF_MEMBERS if name in settings}
+    member = {name: settings.pop(name) for name in list(settings) if name.replace(".", "_") in _OF_MEMBERS}
     common = {name: value for name, value in settings.items() if name.replace("_", ".") in ADMIN_SETTINGS}
     with connected(common) as (client, _):
         dataset_schema(TopicLayout(client.topic(topic)), column_names(columns))

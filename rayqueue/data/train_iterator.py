@@ -62,8 +62,8 @@ def train_iterator(  # size: each argument is described
             tensors are the worker's own. There are tensors of numbers, truth values, times (as int64) and fixed-size
             lists of them.
         collate: makes of a batch in that format what is handed out; it runs on the thread that reads ahead.
-        shuffle: reads pieces of some thousand records in another order each pass, and makes each batch of up to 16 of
-            them. It takes a few milliseconds a piece.
+        shuffle: reads pieces of some thousand records (of a small range, a 64th) in another order each pass, and makes
+            each batch of up to 16 of them. It takes a few milliseconds a piece.
         seed: of that order; the same at all ranks.
         drop_last: whole batches only.
         prefetch: batches made ahead.

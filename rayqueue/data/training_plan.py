@@ -26,6 +26,8 @@ from rayqueue.data.topic_range import Interval, Slice, TopicRange
 
 # To begin a piece takes some milliseconds, about as long as to read so many records.
 _PIECE_RECORDS = 4096
+# A small range has smaller pieces, so that there are enough of them to shuffle.
+_PIECES_MIN = 64
 # A state has at most about so many pieces: a megabyte or two of JSON.
 _PIECES_MAX = 1 << 16
 LANES_MAX = 16
@@ -88,8 +90,8 @@ class TrainingPlan:
 
 
 def shuffled(left: TopicRange, whole: TopicRange, seed: int, epoch: int) -> list[Slice]:
-    """What is left of a range, in pieces of some thousand records whose order only hangs on the other arguments."""
-    size = max(_PIECE_RECORDS, -(-whole.offsets // _PIECES_MAX))
+    """What is left of a range, in pieces whose order only hangs on the other arguments."""
+    size = max(1, min(_PIECE_RECORDS, whole.offsets // _PIECES_MIN), -(-whole.offsets // _PIECES_MAX))
     pieces = [
         Slice(partition, max(start, number * size), min(end, (number + 1) * size))
         for partition, start, end in left

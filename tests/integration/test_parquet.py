@@ -376,3 +376,17 @@ def test_files_that_do_not_fit(world: World, tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         load(world, tmp_path / "nowhere", topic)
     assert records(world, topic).num_rows == 10
+
+
+@pytest.mark.parametrize("key", [None, b"k"])
+def test_keys_and_more_partitions(world: World, tmp_path: Path, caplog: pytest.LogCaptureFixture, key: Any) -> None:
+    topic = world.topic(partitions=2)
+    world.fill(topic, 3, key=key)
+    archive(world, topic, tmp_path)
+    assert load(world, tmp_path, world.topic(partitions=3)).records == 3
+    assert ("had 2 partitions" in caplog.text) == bool(key)
+    if key:
+        compact = {"cleanup.policy": "compact"}
+        assert load(world, tmp_path, world.topic(partitions=2, config=compact)).records == 3
+        with pytest.raises(ArchiveMismatch, match="had 2 partitions"):
+            load(world, tmp_path, world.topic(partitions=3, config=compact))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -35,6 +36,15 @@ def test_wrong_arguments_are_refused_before_the_loop(
     given = {"topic": world.topic(), "group_id": group_name(), "bootstrap_servers": world.servers, **arguments}
     with pytest.raises(error, match=said):
         rayqueue.stream_topic(**given)
+
+
+def test_settings_of_the_member_may_have_dots(world: World) -> None:
+    topic, group = world.topic(), group_name()
+    world.fill(topic, 1)
+    settings: dict[str, Any] = {"group.instance.id": "mine", "bootstrap.servers": world.servers}
+    with mock.patch("rayqueue.data.datasource.read_topic"):
+        stream = rayqueue.stream_topic(topic, group, "available_now", **settings)
+        assert [world.admin.describe_group(group).members[0].instance_id for _ in stream] == ["mine"]
 
 
 def test_brokers_that_move_are_found_for_each_dataset(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -82,6 +82,17 @@ def test_each_pass_has_an_order_of_its_own() -> None:
         assert sorted(records(order)) == records(whole)
 
 
+def test_a_range_smaller_than_a_piece_is_shuffled_too() -> None:
+    whole = TopicRange("t", {0: [(0, 16)]})
+    assert len({tuple(records(shuffled(whole, whole, 0, epoch))) for epoch in range(3)}) == 3
+
+
+def test_a_state_does_not_depend_on_the_size_of_pieces() -> None:
+    whole = TopicRange("t", {0: [(0, 500)]})
+    left = whole.part(TrainingPlan(whole, 16, 2).left_after(5))  # saved when all was one piece
+    assert sorted(records(shuffled(left, whole, 0, 0))) == records(left)
+
+
 def test_lanes_divide_the_batch() -> None:
     assert [lanes_of(size) for size in (1, 7, 12, 256, 100, 17, 34)] == [1, 7, 12, 16, 10, 1, 2]
 
