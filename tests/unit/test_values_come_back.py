@@ -1,0 +1,199 @@
+"""A value comes back equal or is refused: as a row, in a table or a DataFrame, and as JSON on the command line."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from datetime import date, datetime, time, timezone
+from decimal import Decimal
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from rayqueue.cli.json_rows import parse_rows
+from rayqueue.cli.record_format import render_json
+from rayqueue.cli.record_sinks import rows
+from rayqueue.client.producer.encoding.rows import RowChecker, rows_to_columns
+from rayqueue.client.producer.encoding.tables import as_table, fit_table
+from rayqueue.errors import SchemaMismatch
+from rayqueue.protocol.schemas import leaf_types, typed_log_schema
+
+
+def integers(low: int, high: int) -> st.SearchStrategy[int]:
+    return st.integers(low, high) | st.sampled_from([low, high, high // 2 + 2])
+
+
+def decimals(digits: int, places: int) -> st.SearchStrategy[Decimal]:
+    return integers(1 - 10**digits, 10**digits - 1).map(lambda number: Decimal(f"{number}e-{places}"))
+
+
+ODD = st.sampled_from([math.nan, math.inf, -math.inf, 0.5, 3.0])
+# Types that people take for each other, with the values of each; times as the numbers that are stored.
+NUMBERS = {
+    pa.int8(): integers(-128, 127),
+    pa.int64(): integers(-(2**63), 2**63 - 1),
+    pa.uint64(): integers(0, 2**64 - 1),
+    pa.float16(): (st.floats(width=16) | ODD).map(np.float16),
+    pa.float32(): st.floats(width=32) | ODD,
+    pa.float64(): st.floats() | ODD,
+    pa.decimal128(5, 2): decimals(5, 2),
+    pa.decimal128(30, 4): decimals(30, 4),
+    pa.bool_(): st.booleans(),
+}
+TEXTS = {pa.string(): st.text(max_size=3) | st.just("1"), pa.binary(): st.binary(max_size=3)}
+DATES = {
+    pa.date32(): integers(-700_000, 2_000_000),
+    pa.timestamp("s"): integers(-(10**10), 10**11),
+    pa.timestamp("us"): integers(-(10**16), 10**17),
+    pa.timestamp("ns"): integers(-(2**62), 2**62),
+}
+INSTANTS = {
+    pa.timestamp("s", "Europe/Berlin"): integers(-(10**10), 10**11),
+    pa.timestamp("ms", "UTC"): integers(-(10**13), 10**14),
+    pa.timestamp("ns", "-03:30"): integers(-(2**62), 2**62),
+}
+CLOCKS = {pa.time32("s"): integers(0, 86_399), pa.time64("us"): integers(0, 86_400 * 10**6 - 1)}
+SPANS = {pa.duration("s"): integers(-(10**12), 10**12), pa.duration("ns"): integers(-(2**62), 2**62)}
+KINDRED = [NUMBERS, NUMBERS | TEXTS, TEXTS, DATES, INSTANTS, CLOCKS | SPANS]
+LEAVES = {kind: values for kindred in KINDRED for kind, values in kindred.items()}
+
+NESTS = [
+    lambda kind: kind,
+    pa.list_,
+    lambda kind: pa.list_(kind, 2),
+    lambda kind: pa.struct([("a", kind)]),
+    lambda kind: pa.struct([("b", kind), ("a", kind)]),
+    lambda kind: pa.map_(pa.string(), kind),
+]
+
+
+def values_of(kind: pa.DataType) -> st.SearchStrategy[Any]:
+    if pa.types.is_struct(kind):
+        return st.fixed_dictionaries({field.name: values_of(field.type) | st.none() for field in kind})
+    if pa.types.is_map(kind):
+        return st.lists(st.tuples(st.sampled_from("ab"), values_of(kind.item_type) | st.none()), max_size=2)
+    if kind.num_fields:
+        return st.lists(values_of(kind.value_type) | st.none(), min_size=getattr(kind, "list_size", 0), max_size=2)
+    return LEAVES[kind]
+
+
+@st.composite
+def cases(draw: st.DrawFn) -> tuple[pa.Array, pa.DataType]:
+    """A column, and the type of a topic's column, which is more or less like it."""
+    leaves, nests = st.sampled_from(list(draw(st.sampled_from(KINDRED)))), st.sampled_from(NESTS)
+    kind, wanted = draw(leaves), draw(leaves)
+    for nest in draw(st.lists(nests, max_size=2)):
+        kind, wanted = nest(kind), draw(st.just(nest) | nests)(wanted)
+    return pa.array([draw(values_of(kind)), None], kind), wanted
+
+
+def same(sent: Any, back: Any, kind: pa.DataType, rounds: bool) -> bool:
+    """Equal but for the form: text and its bytes, a date and its midnight, a dict and its pairs, a float and its
+    decimal. rounds: a number may become the nearest float32 or float16."""
+    if sent is None or back is None:
+        return sent is back
+    if kind.num_fields:
+        return isinstance(sent, (dict, list, tuple)) and same_inside(sent, back, kind, rounds)
+    if isinstance(sent, (str, bytes)):
+        return len({one.encode() if isinstance(one, str) else one for one in (sent, back)}) == 1
+    if isinstance(sent, date):
+        return bool(moment(sent) == moment(back))
+    if {type(sent), type(back)} == {float, Decimal}:
+        return math.isclose(sent, back, rel_tol=1e-6)  # the digits of a float32
+    if rounds and isinstance(sent, (int, float)) and kind in (pa.float16(), pa.float32()) and math.isfinite(back):
+        sent = float(kind.to_pandas_dtype()(sent))
+    return bool(sent == back or (sent != sent and back != back))
+
+
+def same_inside(sent: Any, back: Any, kind: pa.DataType, rounds: bool) -> bool:
+    if pa.types.is_struct(kind):
+        pairs = sent.items() if isinstance(sent, dict) else sent
+        sent = [*pairs, *((name, None) for name in back if name not in dict(pairs))]
+        return all(same(v, back[k], kind[k].type, rounds) if k in back else v is None for k, v in sent)
+    if len(sent) != len(back):
+        return False
+    if pa.types.is_map(kind):
+        both = zip(sent.items() if isinstance(sent, dict) else sent, back, strict=True)
+        return all(
+            same(a[0], b[0], kind.key_type, rounds) and same(a[1], b[1], kind.item_type, rounds) for a, b in both
+        )
+    return all(same(a, b, kind.value_type, rounds) for a, b in zip(sent, back, strict=True))
+
+
+def moment(value: date) -> datetime:
+    if not isinstance(value, datetime):
+        return datetime.combine(value, time())
+    return value.astimezone(timezone.utc) if value.tzinfo else value
+
+
+def batch_of(data: Any, schema: pa.Schema) -> pa.Array:
+    return fit_table(as_table(data, schema, "t"), schema, "t", 0, typed=True, key_column=None)["x"]
+
+
+def as_rows(column: pa.Array, schema: pa.Schema) -> pa.Array:
+    sent = [RowChecker(schema, "t").check(row)[0] for row in pa.table({"x": column}).to_pylist()]
+    return rows_to_columns(sent, schema)[0]
+
+
+def as_dicts(column: pa.Array, schema: pa.Schema) -> pa.Array:
+    return batch_of(pa.table({"x": column}).to_pylist(), schema)
+
+
+def as_arrow(column: pa.Array, schema: pa.Schema) -> pa.Array:
+    return batch_of(pa.table({"x": column}), schema)
+
+
+def as_frame(column: pa.Array, schema: pa.Schema) -> pa.Array:
+    return batch_of(pd.DataFrame({"x": pd.arrays.ArrowExtensionArray(column)}), schema)
+
+
+def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
+    printed = b"".join(map(render_json, rows(pa.table({"x": column, "timestamp": [0] * len(column)}))))
+    return batch_of(parse_rows(printed, pa.schema([schema.field("x")]), 1), schema)
+
+
+def check(way: Any, column: pa.Array, kind: pa.DataType) -> None:
+    stored = way(column, typed_log_schema(pa.schema([("x", kind)])))
+    stored.validate(full=True)
+    assert stored.type == kind
+    for sent, back in zip(column.to_pylist(), stored.to_pylist(), strict=True):
+        assert same(sent, back, kind, rounds=way not in (as_arrow, as_frame)), (way.__name__, sent, back, kind)
+
+
+def json_tells_apart(kind: pa.DataType, wanted: pa.DataType) -> bool:
+    """JSON has no types: a decimal or a NaN is text in it, bytes may be an object, nanoseconds are a bare number."""
+    given, taken = set(leaf_types(kind)), set(leaf_types(wanted))
+    return not (given | taken) & TEXTS.keys() and pa.duration("ns") not in given
+
+
+@settings(max_examples=6 * settings().max_examples)
+@given(cases())
+@example((pa.array([datetime(2026, 1, 1, 13)]), pa.date32()))
+@example((pa.array([70_000]), pa.float16()))
+@example((pa.array([["1"]]), pa.list_(pa.int8())))
+@example((pa.array([[("a", 1), ("a", 2)]], pa.map_(pa.string(), pa.int8())), pa.struct({"a": pa.int8()})))
+def test_a_value_comes_back_equal_or_is_refused(case: tuple[pa.Array, pa.DataType]) -> None:
+    column, wanted = case
+    for way in (as_rows, as_dicts, as_arrow, as_frame, as_json):
+        check(way, column, column.type)  # its own type never refuses it
+        if way is not as_json or json_tells_apart(column.type, wanted):
+            with suppress(SchemaMismatch):
+                check(way, column, wanted)
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "wanted"),
+    [
+        ([1, math.nan], pa.list_(pa.float32()), pa.list_(pa.float32(), 2)),
+        ({"a": 1000, "b": math.nan}, *(pa.struct({"a": pa.timestamp(u), "b": pa.float64()}) for u in ("ms", "s"))),
+        ([("a", math.nan)], pa.map_(pa.string(), pa.float64()), pa.map_(pa.string(), pa.float32())),
+        (datetime(2026, 1, 1), pa.timestamp("ns"), pa.date32()),
+    ],
+)
+def test_a_cast_that_loses_nothing_is_made(value: Any, kind: pa.DataType, wanted: pa.DataType) -> None:
+    check(as_arrow, pa.array([None, value, None], kind).slice(1), wanted)
