@@ -9,7 +9,7 @@ The one thing that is rounded is a number in a column of float32 or float16: Pyt
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
@@ -168,8 +168,7 @@ def _date(value: Any) -> Any:
 
 
 def _list(convert: Convert | None, values: Any) -> Any:
-    # An iterator would be empty after the row was checked.
-    if type(values) is not list and isinstance(values, (str, bytes, Mapping, Iterator)):
+    if type(values) is not list and isinstance(values, (str, bytes, Mapping)):
         raise TypeError(f"a {type(values).__name__} is no list")
     return values if convert is None else [_each(value, convert) for value in values]
 

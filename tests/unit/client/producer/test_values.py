@@ -48,7 +48,6 @@ NESTED = pa.map_(
         (Decimal("19.99"), pa.int64()),
         (Decimal("5.3540150695800996e-45"), pa.decimal128(5, 2)),
         ("abc", pa.list_(pa.string())),
-        (iter([1]), pa.list_(pa.int64())),
         (1e300, pa.float32()),
         ([None, 1e300], pa.list_(pa.float32())),
         (np.array([1e300]), pa.list_(pa.float32())),
