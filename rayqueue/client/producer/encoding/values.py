@@ -160,7 +160,7 @@ def _date(value: Any) -> Any:
     if isinstance(value, datetime):
         if value != value:
             return None
-        if value.time() != time(0) or getattr(value, "nanosecond", 0):
+        if value.time() != time(0) or getattr(value, "nanosecond", 0) != 0:
             raise ValueError(f"{value} is no date: it has a time of day")
     elif not isinstance(value, date):
         _whole(value)
