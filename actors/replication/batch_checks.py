@@ -19,6 +19,8 @@ from rayqueue.protocol.ipc import IpcMessage, inflated_size
 from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
+FEW_TIMES = 64  # up to so many, Python finds the least and the greatest sooner than NumPy is ready to
+
 
 class BatchChecks:
     """The checks of one topic's batches; what can be known beforehand is.
@@ -96,8 +98,8 @@ class BatchChecks:
         if times.null_count:
             raise SchemaMismatch("the column timestamp has nulls: give every record a time, ms since the epoch")
         stamps = memoryview(times.buffers()[1])[: 8 * len(times)].cast("q")
-        if len(stamps) == 1:
-            low = high = stamps[0]
+        if len(stamps) <= FEW_TIMES:
+            low, high = min(stamps), max(stamps)
         else:
             array = np.asarray(stamps)
             low, high = int(array.min()), int(array.max())

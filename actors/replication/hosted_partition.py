@@ -261,6 +261,7 @@ class HostedPartition:
             return
         self.step(ev.Written(), now_ms, wall_ms)
         self._followers.written(batches, self.log)
+        self._hands.told(self)
         if rolled:
             self._after_roll(now_ms, wall_ms)
 

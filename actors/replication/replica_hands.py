@@ -74,7 +74,7 @@ class ReplicaHands:
     ) -> None:
         self._post = post
         self.deadlines: set[HostedPartition] = set()
-        self._to_tell: dict[HostedPartition, None] = {}
+        self._to_tell: dict[HostedPartition, int] = {}  # when each is due, the earliest first
         self._tell_ms: int | None = None  # when to tell followers next; None: there was nothing to tell
         self._flusher = DiskThread[ev.Flushed]("flusher", self.later)
         self._cutter = DiskThread[ev.Truncated | ev.CutFailed]("cutter", lambda *done: post(CutDone(*done)))
@@ -131,19 +131,23 @@ class ReplicaHands:
 
     def tell_later(self, partition: HostedPartition) -> None:
         """Has followers told of the high watermark soon, if nothing goes to them before."""
-        self._to_tell[partition] = None
+        due_ms = self._to_tell.setdefault(partition, boot_ms() + WATERMARK_MS)
         if self._tell_ms is None:
-            self._tell_ms = boot_ms() + WATERMARK_MS
+            self._tell_ms = due_ms
+
+    def told(self, partition: HostedPartition) -> None:
+        """A batch goes to the partition's followers, and the high watermark with it."""
+        self._to_tell.pop(partition, None)
 
     def tick(self, now_ms: int) -> None:
         """Tells followers what is due."""
         if self._tell_ms is None or now_ms < self._tell_ms:
             return
-        partitions, self._to_tell = self._to_tell, {}
-        self._tell_ms = now_ms + WATERMARK_MS if partitions else None
-        for partition in partitions:
+        for partition in [one for one, due_ms in self._to_tell.items() if due_ms <= now_ms]:
+            del self._to_tell[partition]
             if not partition.closed:
                 partition.tell_followers()
+        self._tell_ms = next(iter(self._to_tell.values()), None)
 
     def timed(self, partition: HostedPartition) -> None:
         """The machine may have a deadline: it is asked at the end of the turn."""

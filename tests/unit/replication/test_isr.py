@@ -77,8 +77,7 @@ def test_a_follower_that_is_not_fed_does_not_join() -> None:
     cluster[1].step(ev.FollowFrom(3, "3a", 1, 0, -1))
     cluster[1].step(ev.FollowEnded(3))
     assert cluster[1].step(ev.FollowAcked(3, "3a", 1, 3)) == []
-    cluster[1].step(ev.FollowEnded(3, "another"))
-    cluster[1].step(ev.FollowEnded(9, "nobody"))
+    assert cluster[1].step(ev.FollowEnded(9)) == [], "no replica"
 
 
 def test_the_committed_isr_is_what_min_insync_replicas_asks_for() -> None:
