@@ -121,8 +121,8 @@ class HostedPartition:
         """The log as it was opened. Committed is what the last checkpoint says; for an only replica, all of the log."""
         start, end = self.log.log_start_offset, self.log.log_end_offset
         committed = end if alone else max(start, self.log.committed_offset)
-        epochs = LeaderEpochs(self.log.leader_epochs)
-        return LogFacts(start, end, end, self.log.flushed_offset, committed, epochs, self._producers(wall_ms))
+        epochs, producers = LeaderEpochs(self.log.leader_epochs), self._producers(wall_ms)
+        return LogFacts(start, end, end, self.log.flushed_offset, committed, epochs, producers, self.log.hole)
 
     def _producers(self, wall_ms: int) -> ProducerStates:
         """What the log says of its producers: the latest snapshot, and the index entries after it. A snapshot from
@@ -190,6 +190,8 @@ class HostedPartition:
                     self._hands.cut(self, effect)
                 case ev.AdvanceStart():
                     self._advance_start(now_ms, wall_ms)
+                case ev.ForgetHole():
+                    self._forget_hole()
                 case ev.ProposeIsr():
                     self._hands.propose(self, effect)
                 case ev.Resign():
@@ -242,6 +244,12 @@ class HostedPartition:
             self._look_at_log(error, now_ms, wall_ms)
             return
         self.step(ev.StartMoved(self.log.log_start_offset), now_ms, wall_ms)
+
+    def _forget_hole(self) -> None:
+        try:
+            self.log.forget_hole()
+        except StorageError as error:  # not a full disk: the log is offline
+            self.later(ev.LogFailed(str(error)))
 
     def _look_at_log(self, error: RayQueueError, now_ms: int, wall_ms: int) -> None:
         """After an error of the log: if the log is offline by now, another replica has to serve the partition."""

@@ -244,6 +244,10 @@ class AdvanceStart(msgspec.Struct, frozen=True, gc=False):
     start: int
 
 
+class ForgetHole(msgspec.Struct, frozen=True, gc=False):
+    """Nothing more is done about the log's hole (`LogFacts.hole`): the next process need not be told of it."""
+
+
 # --- effects: to clients -------------------------------------------------------------------------------------------
 
 
@@ -357,7 +361,7 @@ class AckFollow(msgspec.Struct, frozen=True, gc=False):
     end: int
 
 
-LogEffect = Append | Flush | Truncate | ResetLog | AdvanceStart
+LogEffect = Append | Flush | Truncate | ResetLog | AdvanceStart | ForgetHole
 LeaderEffect = Reply | Feed | RefuseFollow | StopFeeding | ProposeIsr
 FollowerEffect = Follow | Unfollow | AckFollow | ReportLogEnd
 Effect = LogEffect | HighWatermark | Resign | LeaderEffect | FollowerEffect

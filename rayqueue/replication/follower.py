@@ -4,7 +4,7 @@
     idle     asked    there is a leader
     waiting  asked    the time is over
     asked    fed      the leader's log goes on where this one ends
-    asked    cutting  Diverged, OutOfRange
+    asked    cutting  Diverged, OutOfRange; this log has a hole that the leader can fill
     fed      cutting  the first batch for an emptied log begins before that log's start
     cutting  asked    Truncated
     cutting  fed      Truncated, and that batch fits now
@@ -135,13 +135,18 @@ class Follower:
         return leader_epoch == self.leader_epoch
 
     def _fed(self, event: ev.Fed, now_ms: int, wall_ms: int) -> list[ev.Effect]:
-        self.state = State.FED
         log = self._log
         effects: list[ev.Effect] = []
+        if log.hole is not None:
+            start, end = log.hole
+            if max(start, event.log_start) < min(end, log.log_end):
+                return self._cut_at_hole(start)
+            effects = log.forget_hole()  # it has been cut off, or the leader has deleted those records
+        self.state = State.FED
         for header, ref in zip(event.headers, event.refs, strict=True):
             if not self._continues(header):
                 if self._begins_before(header):
-                    return self._begin_at(header.base_offset, event)
+                    return effects + self._begin_at(header.base_offset, event)
                 return [*effects, *self._fault(now_ms, "sends what does not continue this log")]
             log.append(header, wall_ms)
             effects.append(ev.Append(ref, header))
@@ -150,6 +155,12 @@ class Follower:
         self._leader_high_watermark = max(self._leader_high_watermark, event.high_watermark)
         self._leader_log_start = max(self._leader_log_start, event.log_start)
         return effects + self.advance()
+
+    def _cut_at_hole(self, start: int) -> list[ev.Effect]:
+        """Gives up all from the hole on, to copy it again. Only now that a leader feeds this log: until then the
+        records after the hole may have been the only ones left."""
+        self.state, self._given = State.CUTTING, None
+        return [ev.Unfollow(), ev.Truncate(start) if start > self._log.log_start else ev.ResetLog(0)]
 
     def _continues(self, header: BatchHeader) -> bool:
         fits = header.base_offset == self._log.log_end <= header.last_offset + 1

@@ -77,8 +77,8 @@ class Leader:
         self._know_followers(now_ms)
 
     def start(self) -> list[ev.Effect]:
-        """What to do on taking over."""
-        return self.advance()
+        """What to do on taking over. Nobody can fill a hole in a leader's log."""
+        return self._log.forget_hole() + self.advance()
 
     def configure(self, config: TopicConfig) -> None:
         """New settings; they count from the next batch on."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rayqueue.protocol.batch_header import BatchHeader
+from rayqueue.replication import events as ev
 from rayqueue.replication.leader_epochs import LeaderEpochs
 from rayqueue.replication.producer_state import ProducerStates
 
@@ -24,6 +25,8 @@ class LogFacts:
         high_watermark: below it all is committed. When a log has just been opened this is the log's start, unless the
             shell knows better: if the partition has no other replica, everything in the log is committed.
         epochs, producers: rebuilt from the log.
+        hole: offsets (start, end) between which the disk has lost records; None: it has not. While there is one, the
+            replica is neither in sync nor eligible, unless it is the only one: it has resigned, and acks nothing.
     """
 
     log_start: int
@@ -33,6 +36,7 @@ class LogFacts:
     high_watermark: int
     epochs: LeaderEpochs
     producers: ProducerStates
+    hole: tuple[int, int] | None = None
 
     @property
     def last_epoch(self) -> int:
@@ -63,6 +67,11 @@ class LogFacts:
         self.flushed_end = min(self.flushed_end, log_end)
         self.high_watermark = max(log_start, min(self.high_watermark, log_end))
         self.epochs, self.producers = epochs, producers
+
+    def forget_hole(self) -> list[ev.Effect]:
+        """The log counts as whole from now on."""
+        hole, self.hole = self.hole, None
+        return [] if hole is None else [ev.ForgetHole()]
 
     def validate(self) -> None:
         """Every invariant."""

@@ -33,7 +33,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         leader_epochs: (epoch, its first offset) of epochs that began below the recovery point, ascending.
         compacted: below this offset the log has been compacted.
         committed: below this offset the records were committed when it was written; -1: not known.
-        is_short: see `Log.is_short`.
+        is_short: see `Log.is_short`. hole: see `Log.hole`.
         segment_created_ms: when the active segment got its first batch, ms since the epoch; -1: not known.
     """
 
@@ -45,6 +45,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     committed: int = -1
     compacted: int = 0
     is_short: bool = False
+    hole: tuple[int, int] | None = None
     version: int = _VERSION
 
 

@@ -131,6 +131,7 @@ class Durability:
                 committed=min(state.committed, state.log_end),
                 compacted=state.compacted,
                 is_short=state.is_short,
+                hole=state.hole,
             )
             checkpoints.write(state.files, state.directory, checkpoint, durable)
             self._checkpointed = point
@@ -254,6 +255,12 @@ class Durability:
         """See `Log.accept_end`."""
         with self.alone():
             self._state.is_short = False
+            self._note()
+
+    def forget_hole(self) -> None:
+        """See `Log.forget_hole`."""
+        with self.alone():
+            self._state.hole = None
             self._note()
 
     def _note(self) -> None:

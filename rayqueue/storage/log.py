@@ -3,6 +3,7 @@
 Threads: `append`, `enforce_retention`, `delete_before`, `write_snapshot`, `update_config`, `close` and `discard` belong
 to one thread, the writer. `flush` may run in a second one. `read` and the look-ups may run in any.
 """
+# size: the one door to this package; most of it is the contract of methods whose work is done in other modules.
 
 from __future__ import annotations
 
@@ -117,6 +118,16 @@ class Log:
     def accept_end(self) -> None:
         """Clears `is_short`: whoever relied on the missing records has been told of the loss. Raises: as `flush`."""
         self._durability.accept_end()
+
+    @property
+    def hole(self) -> tuple[int, int] | None:
+        """Offsets (start, end) between which a recovery missed closed segments, or their ends, though the log goes on
+        after them; None: it did not. Such a log `is_short` at every start, until `forget_hole`."""
+        return self._state.hole
+
+    def forget_hole(self) -> None:
+        """Clears `hole`: it has been cut off, or nobody can fill it. Raises: as `flush`."""
+        self._durability.forget_hole()
 
     @property
     def generation(self) -> int:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import msgspec
 import numpy as np
@@ -32,37 +32,10 @@ from rayqueue.storage.checkpoint import Checkpoint
 from rayqueue.storage.epochs import epochs_of
 from rayqueue.storage.files import PASSING, TEMPORARY, FileSystem, replace_file
 from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, Extent, segment_bases, segment_path
+from rayqueue.storage.recovered import Recovered
 from rayqueue.storage.segment import Segment
 
 _log = logging.getLogger(__name__)
-
-
-@dataclass
-class Recovered:
-    """What `Recovery` found.
-
-    Attributes:
-        segments: ascending; only the last may be written to.
-        log_start_offset, log_end_offset: where the log begins and ends now.
-        recovery_point: below it everything is durable and verified.
-        generation: counts how often bytes below the log end were rewritten.
-        leader_epochs: (epoch, its first offset), ascending.
-        committed: as the checkpoint has it, but not above the end; -1: not known.
-        compacted: below it the log has been compacted.
-        repairs: what was put right, in words.
-        is_short: see `Log.is_short`.
-    """
-
-    segments: list[Segment] = field(default_factory=list)
-    log_start_offset: int = 0
-    log_end_offset: int = 0
-    recovery_point: int = 0
-    generation: int = 0
-    leader_epochs: list[tuple[int, int]] = field(default_factory=list)
-    committed: int = -1
-    compacted: int = 0
-    repairs: list[str] = field(default_factory=list)
-    is_short: bool = False
 
 
 @dataclass
@@ -118,6 +91,8 @@ class Recovery:
             result.log_start_offset = checkpoint.log_start_offset
             result.recovery_point = checkpoint.recovery_point
             result.generation = checkpoint.generation
+            if checkpoint.hole is not None:
+                result.note_hole(*checkpoint.hole)
         bases = self._tidy(names)
         # A log that begins has a checkpoint and a segment. The checkpoint of one that was emptied since says so.
         is_whole = checkpoints.NAME in names and (bases or result.log_start_offset or result.generation)
@@ -125,6 +100,8 @@ class Recovery:
             result.is_short = self._rewritten = True
             result.repairs.append(f"{self._directory} has lost files")
         if bases:
+            if result.log_start_offset < min(bases[0], result.recovery_point):
+                result.note_hole(result.log_start_offset, bases[0])
             result.log_start_offset = max(result.log_start_offset, bases[0])
         while bases:
             base, *bases = bases
@@ -136,6 +113,8 @@ class Recovery:
             if not whole:
                 self._drop(bases, segment.next_offset)
                 break
+            if bases and segment.next_offset < bases[0]:
+                result.note_hole(base, bases[0])
         self._finish()
         return result
 
@@ -171,7 +150,9 @@ class Recovery:
         if following is not None and following <= self._result.recovery_point:
             found = self._edges(base, index_size, data_size)
             if found is not None:
-                if not found.reason and data_size < found.size + len(END_OF_STREAM):
+                if found.reason:
+                    self._result.note_hole(base, following)
+                elif data_size < found.size + len(END_OF_STREAM):
                     self._cut(segment_path(self._directory, base, DATA_SUFFIX), found.size, closed=True)
                 return self._made(base, found.entries, found.size, True, index_size // ENTRY_SIZE), True
         stored = self._stored_entries(base)
@@ -385,6 +366,7 @@ class Recovery:
                     committed=result.committed,
                     compacted=result.compacted,
                     is_short=result.is_short,
+                    hole=result.hole,
                 )
             )
 

@@ -18,7 +18,7 @@ from rayqueue.errors import StorageError
 from rayqueue.protocol.schemas import serialize_schema
 from rayqueue.protocol.sparse import sparse_schema
 from rayqueue.storage.files import NO_DESCRIPTORS, PASSING, FileSystem
-from rayqueue.storage.recovery import Recovered
+from rayqueue.storage.recovered import Recovered
 from rayqueue.storage.segment import CutBackFailed, Segment
 
 _log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class LogState:
         cuts: how often the log was cut back, by this process.
         epochs: (leader epoch, its first offset), ascending.
         committed: what the owner of the log said is committed, for the next checkpoint; -1: not known.
-        compacted: below it the log has been compacted. is_short: see `Log.is_short`.
+        compacted: below it the log has been compacted. is_short: see `Log.is_short`. hole: see `Log.hole`.
         cleaning: stops compaction. Taken before any lock of `Durability`.
         appended_bytes: in this process; only grows.
         begun: segments begun or closed in this process; only grows.
@@ -90,6 +90,7 @@ class LogState:
         self.committed = recovered.committed
         self.compacted = recovered.compacted
         self.is_short = recovered.is_short
+        self.hole = recovered.hole
         self.cleaning = Cleaning()
         self._publishing = threading.Lock()  # held while `segments` becomes another tuple
         self.appended_bytes = 0

@@ -306,3 +306,30 @@ def test_what_a_power_failure_took_is_no_loss_for_the_second_process_after_it_ei
         unflushed.rename(log)
         cluster.start_replica(last)
         assert producer.produce("t", b"value").result(TIMEOUT_S).offset == 2
+
+
+@pytest.mark.parametrize(("number", "is_gone"), [(0, True), (1, True), (3, True), (2, False)])
+def test_a_closed_segment_that_is_lost_is_copied_again(tmp_path: Path, number: int, is_gone: bool) -> None:
+    values = [b"%d" % n * 100 for n in range(20)]
+    with InProcessCluster(tmp_path, brokers=2) as cluster:
+        where = {"bootstrap_servers": cluster.bootstrap_servers}
+        with rayqueue.AdminClient(where) as admin, rayqueue.Producer(where) as producer:
+            admin.create_topic("t", replication_factor=2, config={"segment.bytes": 4096, "min.insync.replicas": 2})
+            for value in values:
+                producer.produce("t", value).result(TIMEOUT_S)
+            first = admin.describe_topic("t").partitions[0].leader
+            cluster.stop_replica(first)
+            eventually(lambda: admin.describe_topic("t").partitions[0].isr == [1 - first], TIMEOUT_S)
+            segment = sorted((tmp_path / str(first)).glob("partitions/t-*/*.arrow"))[:-1][number]
+            if is_gone:
+                segment.unlink()
+            else:
+                os.truncate(segment, segment.stat().st_size // 2)
+            cluster.start_replica(first)
+            eventually(lambda: len(admin.describe_topic("t").partitions[0].isr) == 2, TIMEOUT_S)
+            assert all(one.log.hole is None for host in cluster.replicas.values() for one in host._table)
+            cluster.stop_replica(1 - first)
+            eventually(lambda: admin.describe_topic("t").partitions[0].leader == first, TIMEOUT_S)
+            cluster.start_replica(1 - first)
+        with rayqueue.Consumer("t", auto_offset_reset="earliest", stop_at="latest", mapped_reads=False, **where) as one:
+            assert [message.value for message in one] == values

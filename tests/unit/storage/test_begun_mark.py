@@ -148,3 +148,18 @@ def test_a_mark_that_cannot_be_made_does_not_hold_up_the_log(tmp_path: Path, cap
     opened(tmp_path)
     log_gone(tmp_path)
     assert opened(tmp_path).is_short
+
+
+def test_a_first_segment_that_is_gone_is_missed_by_every_start_until_it_is_forgotten(tmp_path: Path) -> None:
+    log = opened(tmp_path)
+    fill(log, 20, count=3)
+    log.close()
+    first, second, *_ = sorted((tmp_path / "partitions" / "p").glob("*.arrow"))
+    first.unlink()
+    for _ in range(2):
+        log = opened(tmp_path)
+        assert log.is_short and log.hole == (0, int(second.stem))
+        log.accept_end()
+    log.forget_hole()
+    log = opened(tmp_path)
+    assert not log.is_short and log.hole is None
