@@ -164,7 +164,7 @@ def converter(kind: pa.DataType) -> Convert | None:
     if types.is_timestamp(kind):
         return lambda value: _timestamp(value, kind)
     if types.is_date(kind):
-        return datetime.date.fromisoformat
+        return lambda value: _date(value, kind)
     if types.is_time(kind):
         return lambda value: _time(value, kind.unit)
     if types.is_duration(kind):
@@ -250,7 +250,19 @@ def _record_time(value: Any) -> Any:
     return math.floor(value) if isinstance(value, (float, decimal.Decimal)) else value
 
 
-def _time(value: str, unit: str) -> Any:
+def _date(value: Any, kind: pa.DataType) -> Any:
+    """Text in ISO 8601; whole numbers count days since 1970, in a date64 their milliseconds."""
+    if type(value) is not int:
+        return datetime.date.fromisoformat(value)
+    if pa.types.is_date64(kind) and value % 86_400_000:
+        raise ValueError("it has a time of day")
+    return value
+
+
+def _time(value: Any, unit: str) -> Any:
+    """Text in ISO 8601; whole numbers count the column's unit."""
+    if type(value) is int:
+        return value
     value, nanoseconds = _without_nanoseconds(value, unit)
     clock = datetime.time.fromisoformat(value)
     return exact_array([clock], pa.time64("ns"))[0].value + nanoseconds if nanoseconds else clock

@@ -197,3 +197,13 @@ def test_a_value_comes_back_equal_or_is_refused(case: tuple[pa.Array, pa.DataTyp
 )
 def test_a_cast_that_loses_nothing_is_made(value: Any, kind: pa.DataType, wanted: pa.DataType) -> None:
     check(as_arrow, pa.array([None, value, None], kind).slice(1), wanted)
+
+
+@pytest.mark.parametrize("kind", [*DATES, *INSTANTS, *SPANS], ids=str)
+@given(data=st.data())
+def test_a_time_that_python_cannot_hold_comes_back_from_json(kind: pa.DataType, data: st.DataObject) -> None:
+    most = 2 ** (kind.bit_width - 1) - 1
+    # A time of day beside it is printed as a number, too.
+    both = pa.struct([("far", kind), ("clock", pa.time32("s"))])
+    column = pa.array([{"far": data.draw(integers(-most, most) | st.just(3_000_000)), "clock": 1}], both)
+    assert as_json(column, typed_log_schema(pa.schema([("x", both)]))).equals(column)

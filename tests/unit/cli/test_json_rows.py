@@ -41,7 +41,7 @@ def test_all_or_no_rows_have_timestamps():
     [
         (b'{"delay":"late"}', "'late' does not fit column 'delay', double"),
         (b'{"day":"soon"}', "'soon' does not fit column 'day'"),
-        (b'{"day":5}', "'5' does not fit column 'day'"),
+        (b'{"day":5.5}', "'5.5' does not fit column 'day'"),
         (b'{"dealy":1}', "did you mean 'delay'"),
         (b"no json", "not JSON"),
         (b"[1]", "not a JSON object"),
@@ -180,6 +180,7 @@ def test_records_that_do_not_fit_say_why(line, key_column, about):
 @pytest.mark.parametrize(
     ("text", "kind"),
     [
+        (b"5", pa.date64()),
         (b"19.99", pa.int64()),
         (b'{"typo":3}', pa.struct([("a", pa.int64())])),
         (b'"abc"', pa.list_(pa.binary())),

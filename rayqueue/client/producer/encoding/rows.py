@@ -76,7 +76,7 @@ def _check_of(kind: pa.DataType) -> Check:
     if types.is_string(kind) or types.is_large_string(kind):
         return lambda value: len(value) if type(value) is str and value.isascii() else _slow(value, kind)
     if types.is_binary(kind) or types.is_large_binary(kind):
-        return lambda value: len(value) if type(value) is bytes else _slow(value, kind)
+        return lambda value: len(value) if type(value) is bytes or type(value) is bytearray else _slow(value, kind)
     return lambda value: _slow(value, kind)
 
 

@@ -23,8 +23,10 @@ def snapshot(value: Any) -> Any:
     """
     if type(value) in PLAIN or isinstance(value, _IMMUTABLE):
         return value
-    if isinstance(value, (bytearray, memoryview)):
-        return bytes(value)
+    if isinstance(value, bytearray):  # not as `bytes`: a buffer may also stand for a list of numbers
+        return bytearray(value)
+    if isinstance(value, memoryview):
+        return bytearray(value) if value.format == "B" else np.array(value, order="C").data
     if isinstance(value, (list, tuple)):
         items = value if PLAIN.issuperset(map(type, value)) else map(snapshot, value)
         return list(items) if isinstance(value, list) else tuple(items)

@@ -137,6 +137,8 @@ def _clock(value: Any, kind: Any) -> Any:
         if value != value:
             return None
         _check_fine(value, value.microseconds, getattr(value, "nanoseconds", 0), kind.unit)
+    elif isinstance(value, pa.Scalar):
+        return value  # Arrow takes it only if it has the column's type
     elif pa.types.is_time(kind) and not 0 <= _whole(value) < _DAY[kind.unit]:
         raise ValueError(f"{value} {kind.unit} is no time of day")
     return _whole(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from array import array
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -12,6 +13,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from rayqueue.client.producer.encoding.rows import RowChecker, rows_to_columns
 from rayqueue.client.producer.encoding.values import exact_array
 
 AT = datetime(2020, 1, 2, 3, 4, 5, 678_901, timezone.utc)
@@ -75,6 +77,7 @@ def test_what_would_lose_something_is_refused(value: Any, kind: pa.DataType) -> 
         (datetime(2020, 1, 1), pa.date32(), date(2020, 1, 1)),
         (date(2020, 1, 1), pa.date32(), date(2020, 1, 1)),
         (time(1, 2, 3, 4000), pa.time32("ms"), time(1, 2, 3, 4000)),
+        (pa.scalar(time(1)), pa.time64("us"), time(1)),
         ([1, None, 2.0], pa.list_(pa.int32()), [1, None, 2]),
         ((1, 2), pa.list_(pa.int32(), 2), [1, 2]),
         ([("x", 1)], pa.struct([("x", pa.int32())]), {"x": 1}),
@@ -100,3 +103,19 @@ def test_a_naive_timestamp_of_pandas_is_utc() -> None:
     naive = pd.Timestamp("2020-01-01 12:00")
     (found,) = exact_array([naive], pa.timestamp("ms", "UTC")).to_pylist()
     assert found.timestamp() == naive.timestamp() == datetime(2020, 1, 1, 12, tzinfo=timezone.utc).timestamp()
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "stored"),
+    [
+        (bytearray(b"ab"), pa.list_(pa.uint8()), [97, 98]),
+        (memoryview(array("f", [1.5, 2])), pa.list_(pa.float32()), [1.5, 2]),
+        (bytearray(b"ab"), pa.binary(), b"ab"),
+        (memoryview(bytearray(b"abc"))[::2], pa.binary(), b"ac"),
+    ],
+)
+def test_a_buffer_in_a_row_is_copied_with_its_items(value: Any, kind: pa.DataType, stored: Any) -> None:
+    schema = pa.schema([("x", kind)])
+    row, _ = RowChecker(schema, "t").check({"x": value})
+    value[0] = 0
+    assert rows_to_columns([row], schema)[0].to_pylist() == [stored]
