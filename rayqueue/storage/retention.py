@@ -27,19 +27,21 @@ def expired(segments: Sequence[Segment], config: TopicConfig, now_ms: int, high_
     if not config.deleted:
         return 0
     size = sum(segment.extent.size for segment in segments)
-    records = segments[-1].next_offset - start if segments else 0
+    end = segments[-1].next_offset if segments else start
+    doomed = 0
     for i, segment in enumerate(segments):
-        if segment.next_offset > high_watermark or not segment.extent.entries:
-            return i
-        held = segment.next_offset - max(start, segment.base_offset)
-        by_time = _older(segment, now_ms, config.retention_ms)
-        by_size = 0 <= config.retention_bytes <= size - segment.extent.size
-        by_count = 0 <= config.retention_records <= records - held
-        if not (by_time or by_size or by_count):
-            return i
+        if segment.next_offset > high_watermark:
+            break
         size -= segment.extent.size
-        records -= held
-    return len(segments)
+        if not segment.extent.entries:
+            continue  # the last one stays; one that was emptied has no age and no end, and goes with the next
+        by_time = _older(segment, now_ms, config.retention_ms)
+        by_size = 0 <= config.retention_bytes <= size
+        by_count = 0 <= config.retention_records <= end - max(start, segment.next_offset)
+        if not (by_time or by_size or by_count):
+            break
+        doomed = i + 1
+    return doomed
 
 
 def _older(segment: Segment, now_ms: int, retention_ms: int) -> bool:

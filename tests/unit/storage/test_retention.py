@@ -249,3 +249,19 @@ def is_open(descriptor: int, inode: int) -> bool:
         return os.fstat(descriptor).st_ino == inode
     except OSError:
         return False
+
+
+@pytest.mark.parametrize("limit", [{"retention_ms": 1000}, {"retention_records": 8}, {"retention_bytes": 8192}])
+def test_an_emptied_segment_goes_with_the_one_after_it(tmp_path: Path, limit: dict[str, int]) -> None:
+    starts = []
+    for directory in (tmp_path / "sound", tmp_path / "emptied"):
+        log = open_log(directory, segment_bytes=4096)
+        fill(log, 20, timestamp=10_000)
+        log.close()
+        for path in tmp_path.glob(f"emptied/{0:020d}.*"):
+            path.write_bytes(b"")
+        log = open_log(directory, segment_bytes=4096, **limit)
+        assert not log.enforce_retention(12_000, 0) and bases(directory)[0] == 0
+        assert log.enforce_retention(12_000, EVERYTHING) and 0 not in bases(directory)
+        starts.append(log.log_start_offset)
+    assert starts[0] == starts[1]
