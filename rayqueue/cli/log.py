@@ -275,11 +275,13 @@ def log_paths(path: str) -> list[Path]:
 
     A path without any log is given back, for the error that says so.
     """
+    from rayqueue.storage.checkpoint import NAME
+
     given = Path(path)
     if not given.is_dir() or _segments(given):
         return [given]
     # Not `rglob`, which fails where a directory goes away under it.
-    below = [Path(at) for at, _, names in os.walk(given) if any(_SEGMENT.fullmatch(name) for name in names)]
+    below = [Path(at) for at, _, names in os.walk(given) if NAME in names or any(map(_SEGMENT.fullmatch, names))]
     return sorted(below) or [given]
 
 

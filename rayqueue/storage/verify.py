@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from time import sleep
 from typing import NamedTuple
 
 import numpy as np
@@ -25,6 +26,7 @@ from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, segment_bases, se
 
 _NO_SCHEMA = "there is no schema message at the start"
 _LOOKS_MAX = 10  # at a segment that is compacted while it is looked at
+_PAUSES_S = (0.001, 0.004, 0.015, 0.08, 0.4)  # between looks at what a broker may be in the middle of
 
 
 class Problem(NamedTuple):
@@ -48,7 +50,7 @@ class SegmentReport:
     """What a segment holds, and what is wrong with it.
 
     Attributes:
-        path: the data file.
+        path: the data file; the log's directory if all its segments are lost.
         base_offset, next_offset: of its records; equal when there are none.
         size: of the data file, bytes.
         closed: it ends with an end-of-stream marker.
@@ -130,16 +132,21 @@ def verify(path: str) -> Iterator[SegmentReport]:
     Raises:
         StorageError: the path is neither, or cannot be read.
     """
-    files = segment_files(path)
     if os.path.isdir(path):
-        yield from _verify_directory(path, files)
+        yield from _verify_directory(path)
     else:
-        yield _verify_segment(path)
+        yield from map(_verify_segment, segment_files(path))
 
 
-def _verify_directory(directory: str, files: list[str]) -> Iterator[SegmentReport]:
+def _verify_directory(directory: str) -> Iterator[SegmentReport]:
     checkpoint_path = os.path.join(directory, checkpoints.NAME)
-    damaged = os.path.exists(checkpoint_path) and checkpoints.read(OsFiles(), directory) is None
+    # The checkpoint first: what it calls durable was written before it.
+    has_checkpoint = os.path.exists(checkpoint_path)
+    noted = _checkpoint(directory)
+    damaged = has_checkpoint and noted is None
+    files = segment_files(directory)
+    if noted is not None and not files and (lost := _lost_end(directory, noted, noted.log_start_offset)):
+        yield SegmentReport(directory, noted.log_start_offset, noted.log_start_offset, problems=lost)
     previous: SegmentReport | None = None
     for i, file in enumerate(files):
         report = _verify_present(file)
@@ -149,14 +156,67 @@ def _verify_directory(directory: str, files: list[str]) -> Iterator[SegmentRepor
         if previous is not None and report.base_offset != previous.next_offset:
             missing = f"offsets {previous.next_offset} to {report.base_offset - 1} are missing before this segment"
             report.problems.append(Problem(file, 0, previous.next_offset, missing))
-        if i + 1 < len(files) and not report.closed:
+        if i + 1 < len(files) and not report.closed and os.path.exists(files[i + 1]):  # else cut back since
             report.problems.append(
                 Problem(file, report.size, report.next_offset, "no end-of-stream marker although it is closed")
             )
         if damaged and i == 0:
             report.problems.append(Problem(checkpoint_path, 0, -1, "the checkpoint does not match its CRC32C"))
+        if noted is not None and i == 0:
+            report.problems += _lost_start(directory, noted, report)
+        if noted is not None and i + 1 == len(files):
+            report.problems += _lost_end(directory, noted, report.next_offset)
         previous = report
         yield report
+
+
+def _checkpoint(directory: str) -> checkpoints.Checkpoint | None:
+    try:
+        return checkpoints.read(OsFiles(), directory)
+    except FileNotFoundError:  # the log was deleted just now
+        return None
+
+
+def _lost_start(directory: str, noted: checkpoints.Checkpoint, first: SegmentReport) -> list[Problem]:
+    """What is missing before the first segment. On a full disk segments are deleted before the checkpoint says so."""
+
+    def is_explained() -> bool:
+        now = _checkpoint(directory)
+        return now is None or now.log_start_offset >= first.base_offset or not os.path.exists(first.path)
+
+    if noted.log_start_offset >= first.base_offset or _soon(is_explained):
+        return []
+    missing = (
+        f"offsets {noted.log_start_offset} to {first.base_offset - 1} are missing before this segment: lost, or "
+        "deleted on a disk too full for a new checkpoint"
+    )
+    return [Problem(first.path, 0, noted.log_start_offset, missing)]
+
+
+def _lost_end(directory: str, noted: checkpoints.Checkpoint, end: int) -> list[Problem]:
+    """What was durable from `end` on, unless it has been deleted or cut off since: both are noted beforehand."""
+    now = _checkpoint(directory)
+    if now is None or now.generation != noted.generation:
+        return []
+    first = max(end, now.log_start_offset)
+    if first >= noted.recovery_point:
+        return []
+    missing = f"offsets {first} to {noted.recovery_point - 1} were durable, and are missing at the end of the log"
+    return [Problem(os.path.join(directory, checkpoints.NAME), 0, first, missing)]
+
+
+def _soon(is_done: Callable[[], bool]) -> bool:
+    """Whether something is so, now or after a broker has had a moment to finish it."""
+    for pause_s in _PAUSES_S:
+        if is_done():
+            return True
+        sleep(pause_s)
+    return is_done()
+
+
+def _gets_entries(index: str, count: int) -> bool:
+    """Whether the index soon has so many entries: a writer appends them after their batches."""
+    return _soon(lambda: (OsFiles().size(index) or 0) >= count * ENTRY_SIZE)
 
 
 def _at_one_moment(path: str) -> list[tuple[str, pa.Buffer]]:
@@ -223,11 +283,12 @@ def _verify_segment(path: str) -> SegmentReport:
             _check_batch(report, batch, data, schema, entries)
             position = batch.position + batch.length
     except scan.Torn as torn:
-        report.problems.append(Problem(path, torn.position, report.next_offset, str(torn)))
+        if report.batches < len(entries) or not _gets_entries(index, report.batches + 1):
+            report.problems.append(Problem(path, torn.position, report.next_offset, str(torn)))
         position = -1
     report.closed = position >= 0 and data.slice(position).equals(pa.py_buffer(END_OF_STREAM))
     # An index that is missing is named already; one of a log that is being written has grown since it was read.
-    if unindexed is not None and _inodes(path)[1] and len(_index(index)[0]) < report.batches:
+    if unindexed is not None and _inodes(path)[1] and not _gets_entries(index, report.batches):
         at, first = unindexed
         batches, last = report.batches - len(entries), report.next_offset - 1
         report.problems.append(

@@ -28,6 +28,11 @@ def log(tmp_path: Path) -> Path:
     return tmp_path / "p"
 
 
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(verifying, "sleep", lambda _: None)
+
+
 def segments(directory: Path, suffix: str = ".arrow") -> list[Path]:
     return [directory / name for name in names(directory, suffix)]
 
@@ -233,3 +238,46 @@ def test_what_is_no_log_is_refused(tmp_path: Path, name: str) -> None:
         list(verify(str(tmp_path / name)))
     with pytest.raises(StorageError):
         list(dump(str(tmp_path / name)))
+
+
+@pytest.mark.parametrize("gone", [slice(1), slice(2, 3), slice(3)])
+def test_segments_that_are_gone_at_either_end_are_named(log: Path, gone: slice) -> None:
+    lost = segments(log)[gone]
+    for path in lost:
+        path.unlink()
+    (problem,) = problems(log)
+    assert problem.offset == int(lost[0].stem) and "are missing" in problem.message
+
+
+@pytest.mark.parametrize("at", [0, 2])
+@pytest.mark.parametrize(
+    ("change", "offset"), [("truncate", 3), ("truncate", 20), ("reset", 50), ("delete_before", 21)]
+)
+def test_ends_that_move_meanwhile_are_no_loss(
+    log: Path, monkeypatch: pytest.MonkeyPatch, at: int, change: str, offset: int
+) -> None:
+    running = Log.open(FastFiles(), str(log), DEFAULT_SCHEMA, config(segment_bytes=8192))
+    changed_at(monkeypatch, segments(log)[at], lambda: getattr(running, change)(offset))
+    assert problems(log) == []
+    running.close()
+
+
+def test_on_a_full_disk_the_checkpoint_follows_the_deletion(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    running = Log.open(FastFiles(), str(log), DEFAULT_SCHEMA, config(segment_bytes=8192))
+    segments(log)[0].unlink()
+    monkeypatch.setattr(verifying, "sleep", lambda _: running.delete_before(int(segments(log)[0].stem)))
+    assert problems(log) == []
+    running.close()
+
+
+@pytest.mark.parametrize("unwritten", [0, 20])
+def test_a_write_under_way_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unwritten: int) -> None:
+    running = Log.open(FastFiles(), str(tmp_path), DEFAULT_SCHEMA, config())
+    fill(running, 3)
+    whole = {path: path.read_bytes() for path in segments(tmp_path) + segments(tmp_path, ".index")}
+    for (path, content), less in zip(whole.items(), (unwritten, ENTRY_SIZE), strict=True):
+        path.write_bytes(content[: len(content) - less])
+    assert len(problems(tmp_path)) == 1, "nobody finishes it"
+    monkeypatch.setattr(verifying, "sleep", lambda _: [path.write_bytes(whole[path]) for path in whole])
+    assert problems(tmp_path) == []
+    running.close()
