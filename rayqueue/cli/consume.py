@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -121,13 +122,15 @@ def consume(
     try:
         with Consumer(**settings, auto_offset_reset=start.reset, **_of_group(group, parquet_file)) as consumer:
             there = join(consumer, names) if group is not None else begin(consumer, names, partitions, start)
-            with progress_bar("consuming", _total(there, count, exit_at_end), wanted=file is not None) as advance:
+            bar = progress_bar("consuming", _total(there, count, exit_at_end), wanted=file is not None)
+            writing = _committed_whole(sink, consumer) if group and parquet_file else nullcontext(sink.write)
+            with writing as write, bar as advance:
                 for table in tables(consumer, count, exit_at_end):
-                    sink.write(table)
+                    write(table)
                     written += table.num_rows
                     advance(table.num_rows)
             sink.finish()
-            if group is not None and file is not None:
+            if group is not None and file is not None and parquet_file is None:
                 consumer.commit()
     except (KeyboardInterrupt, SystemExit):
         sink.finish()
@@ -141,6 +144,35 @@ def consume(
         output.say(
             f"{output.count_text(written, 'record')} in {file}" if written else f"no records, {file} not written"
         )
+
+
+@contextmanager
+def _committed_whole(sink: Sink, consumer: Consumer) -> Iterator[Callable[[pa.Table], None]]:
+    """Gives what writes a table. At the end, also by Ctrl-C, the file is finished and its records are committed."""
+    from rayqueue.client.interrupts import Uninterrupted
+    from rayqueue.types import TopicPartition
+
+    ends: dict[TopicPartition, int] = {}
+
+    def write(table: pa.Table) -> None:
+        places = table.select(["topic", "partition", "offset"]).unify_dictionaries()
+        last = places.group_by(["topic", "partition"]).aggregate([("offset", "max")]).to_pylist()
+        with Uninterrupted():
+            sink.write(table)
+            ends.update({TopicPartition(row["topic"], row["partition"]): row["offset_max"] + 1 for row in last})
+
+    try:
+        yield write
+        with Uninterrupted():
+            sink.finish()
+        consumer.commit()
+    except (KeyboardInterrupt, SystemExit):
+        with Uninterrupted():
+            sink.finish()
+        # Not the consumer's positions: it may have handed out a table that was not written any more.
+        if owned := {tp: ends[tp] for tp in consumer.assignment() if tp in ends}:
+            consumer.commit(offsets=owned)
+        raise
 
 
 def _of_group(group: str | None, parquet_file: str | None) -> dict[str, Any]:
@@ -168,12 +200,14 @@ def _kind(kind: str | None, as_json: bool, file: str | None, render: Render | No
 
 
 def _sink(kind: str, file: str | None, render: Render, key_column: KeyColumn, *, append: bool) -> Sink:
-    from rayqueue.cli.record_sinks import LineSink, ParquetSink
+    from rayqueue.cli.record_sinks import LineSink, ParquetSink, ends_within_a_line
 
     if kind == "parquet":
         return ParquetSink(Path(file)) if file else ParquetSink(None, output.binary_stdout())
     chosen = render_json if kind == "json" else render
     if file:
+        if append and ends_within_a_line(Path(file), chosen):
+            raise click.UsageError(f"{file} ends within a line: remove or end that line, or give a new FILE")
         return LineSink(Path(file), chosen, key_column, append=append)
     return LineSink(output.binary_stdout(), chosen, key_column)
 

@@ -47,9 +47,13 @@ class LineSink:
     def write(self, table: pa.Table) -> None:
         if self._stream is None:
             assert self._path is not None
-            self._stream = open(self._path, self._mode)  # noqa: SIM115 - `finish` closes it
-        self._stream.write(b"".join([self._render(row) for row in rows(table, self._key_column)]))
-        self._stream.flush()
+            self._stream = open(self._path, self._mode, buffering=0)  # noqa: SIM115 - `finish` closes it
+        lines = b"".join([self._render(row) for row in rows(table, self._key_column)])
+        if self._path is None:
+            self._stream.write(lines)
+            self._stream.flush()
+        else:
+            _write_all_or_nothing(self._stream.fileno(), lines)
 
     def finish(self) -> None:
         if self._path is not None and self._stream is not None:
@@ -57,6 +61,27 @@ class LineSink:
 
     def abandon(self) -> None:
         self.finish()
+
+
+def _write_all_or_nothing(descriptor: int, lines: bytes) -> None:
+    """Lines whose write fails are not committed, so the next run writes them again: none of them may stay."""
+    before, done = os.fstat(descriptor).st_size, 0
+    try:
+        while done < len(lines):
+            done += os.write(descriptor, memoryview(lines)[done:])
+    except OSError:
+        if done and os.fstat(descriptor).st_size == before + done:  # else it is a pipe, or others append to it, too
+            os.ftruncate(descriptor, before)
+        raise
+
+
+def ends_within_a_line(path: Path, render: Render) -> bool:
+    """Whether records in this format end with a newline, and the file does not."""
+    if not (path.is_file() and path.stat().st_size and render(Row("", 0, 0, 0, None, None, None)).endswith(b"\n")):
+        return False
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read(1) != b"\n"
 
 
 class ParquetSink:

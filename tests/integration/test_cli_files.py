@@ -2,12 +2,16 @@
 
 import json
 import os
+import signal
 
+import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 
 from rayqueue import AdminClient
+from rayqueue.cli import consume as consuming
 from rayqueue.cli.main import cli
+from rayqueue.cli.record_sinks import ParquetSink
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.cli_session import runner, shell_in, topic_for
 
@@ -45,6 +49,59 @@ def test_a_group_never_overwrites_what_it_has_committed(run, topic, tmp_path):
     consume("e", "no/such/directory", status=1)
     consume("f", "lines")
     assert (tmp_path / "lines").read_text().split() == list("abdef")
+
+
+def test_a_failed_write_leaves_no_part_of_a_line(run, shell, topic, tmp_path):
+    lines = "".join(f"record-{number:03}\n" for number in range(200))
+    run("topic", "produce", topic, "-p", "0", input=lines)
+    command = ("topic", "consume", topic, str(tmp_path / "lines"), "-G", topic, "-o", "start", "-e")
+    run(*command, "-n", "3")
+    shell(f"ulimit -f 1; PYTHONDONTWRITEBYTECODE=1 rayqueue {' '.join(command)}", status=1)
+    run(*command)
+    assert (tmp_path / "lines").read_text() == lines
+
+
+def test_lines_are_not_appended_to_a_part_of_one(run, topic, tmp_path):
+    run("topic", "produce", topic, input="b")
+    (tmp_path / "lines").write_text("a,")
+    command = ("topic", "consume", topic, str(tmp_path / "lines"), "-G", topic, "-o", "start", "-e")
+    assert "ends within a line" in run(*command, status=2).stderr
+    run(*command, "-f", "%v,")
+    assert (tmp_path / "lines").read_text() == "a,b,"
+
+
+@pytest.mark.parametrize("when", ["fetched", "write", "finish"])
+def test_ctrl_c_commits_what_the_parquet_file_has(run, topic, tmp_path, monkeypatch, when):
+    def fetched(*arguments):
+        tables = real(*arguments)
+        yield next(tables)
+        next(tables)
+        raise KeyboardInterrupt
+
+    def interrupted(*arguments):
+        real(*arguments)
+        patch.undo()
+        signal.raise_signal(signal.SIGINT)
+
+    def export(name):
+        path = str(tmp_path / name)
+        consume = ("topic", "consume", topic, path, "-G", topic + when, "-o", "start", "-e")
+        run(*consume, status=130 if name == "first.parquet" else 0)
+        return pq.read_table(path)["value"].to_pylist()
+
+    run("topic", "produce", topic, "-p", "0", input="a\nb\nc")
+    monkeypatch.setattr(consuming, "POLL_RECORDS", 2)
+    owner, name, fake = (consuming, "tables", fetched) if when == "fetched" else (ParquetSink, when, interrupted)
+    real = getattr(owner, name)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, name, fake)
+            first = export("first.parquet")
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    run("topic", "produce", topic, "-p", "0", input="d")
+    assert first + export("second.parquet") == [b"a", b"b", b"c", b"d"]
 
 
 def test_log_dump_and_verify(run, shell, cluster, topic, admin, tmp_path):
