@@ -2,7 +2,9 @@
 
 ::
 
-    <data_dir>/coordinator-<id>/    lock, identity.json, peers.json, ports/coordinator, metadata/ (see quorum_store)
+    <data_dir>/coordinator-<id>/    lock, identity.json, ports/coordinator, metadata/ (see quorum_store)
+        peers.json                  {id: [host, port]}: where coordinators listen, as the metadata log said last
+        peers-end.json              the end of the log when it said so; 0 if the file is missing
 """
 
 from __future__ import annotations
@@ -11,8 +13,6 @@ import threading
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-
-import msgspec
 
 from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.options import CoordinatorOptions
@@ -25,13 +25,6 @@ from rayqueue.errors import ClusterMismatch, StorageError
 from rayqueue.storage.files import FileSystem
 
 Address = tuple[str, int]
-
-
-class Peers(msgspec.Struct, frozen=True):
-    """peers.json: where coordinators listen, by id, as the records of the metadata log below `end` say."""
-
-    end: int = 0
-    addresses: dict[int, Address] = {}
 
 
 class CoordinatorDirectory:
@@ -52,7 +45,8 @@ class CoordinatorDirectory:
         self.addresses: dict[int, Address] = dict(options.peers)
         self._forming = ""
         self._joining = options.cluster_id
-        self._told = Peers()  # by the log, last
+        self._told: dict[int, Address] = {}  # by the log, last
+        self._told_end = 0
 
     @property
     def cluster_id(self) -> str:
@@ -78,8 +72,9 @@ class CoordinatorDirectory:
                 f"{self.path} holds metadata of cluster {identity.cluster_id}, not {joins}: use another data_dir"
             )
         self.identity = identity
-        self._told = read_json(self.path / "peers.json", Peers) or Peers()  # newer than what Ray starts us again with
-        self.addresses = {**dict(self._options.peers), **self._told.addresses}
+        self._told = read_json(self.path / "peers.json", dict[int, Address]) or {}
+        self._told_end = read_json(self.path / "peers-end.json", int) or 0
+        self.addresses = {**dict(self._options.peers), **self._told}  # the file is newer than what Ray restarts us with
         return True
 
     def answer_for(self, check: Callable[[], object]) -> None:
@@ -123,11 +118,14 @@ class CoordinatorDirectory:
             write_json(self.path / "identity.json", self.identity)
         told = {c.coordinator_id: (c.host, c.port) for c in state.coordinators.values()}
         # Only what is new in the log: what it repeats after a restart is older than what `meet` was told.
-        news = {one: address for one, address in told.items() if self._told.addresses.get(one) != address}
-        if news and image.end > self._told.end:
-            self._told = Peers(image.end, told)
+        news = {one: address for one, address in told.items() if self._told.get(one) != address}
+        if news and image.end >= self._told_end:
+            self._told, self._told_end = told, image.end
             self.addresses = {**self.addresses, **news}
-            write_json(self.path / "peers.json", self._told)
+            # The end first: after a crash between the two, the log tells the news again when it reaches that end.
+            # New addresses beside an old end would let an older snapshot pass for news.
+            write_json(self.path / "peers-end.json", image.end)
+            write_json(self.path / "peers.json", told)
 
     def meet(self, addresses: dict[int, Address]) -> None:
         """These coordinators are there; what the log says later counts more."""
