@@ -81,18 +81,18 @@ def _once_served(records: list[Record], results: list[NamedError], waits: Waits,
 
 
 def _timed_out(what: str, waits: Waits, response: TopicsResponse, missing: Actors) -> TopicsResponse:
-    """The response, with RequestTimeout for each topic that waits for one of the missing."""
+    """The response, with RequestTimeout for each topic that has no error yet and waits for one of the missing."""
     late = {}
     for name, of_topic in waits.items():
         if where := ", ".join(f"broker {broker_id} slot {slot}" for broker_id, slot in sorted(of_topic() & missing)):
             error = RequestTimeout(f"{what}: no answer from {where}; `rayqueue status` shows what is down")
             late[name] = outcome(name, error)
-    return TopicsResponse(response.index, [late.get(result.name, result) for result in response.results])
+    return TopicsResponse(response.index, [one if one.error else late.get(one.name, one) for one in response.results])
 
 
 def create_topics(state: ClusterState, request: CreateTopicsRequest, around: Surroundings) -> Result:
     """Creates topics, each on its own. The response waits until the leaders of all partitions serve, also those of a
-    topic that exists already: it may be only a moment old."""
+    topic that exists already: it may be only a moment old. Lost leaders count only for the request's own topics."""
     creation = _Creation(state, around)
     results = []
     for spec in request.topics:
@@ -123,8 +123,9 @@ def create_groups_topic(state: ClusterState, request: CreateGroupsTopic, around:
 
 
 def _unchanged(state: ClusterState, topic: Topic, timeout_ms: int) -> Result:
-    """The topic is as it was asked for already: a success, once it is served."""
-    return _once_served([], [outcome(topic.name)], {topic.name: partial(leaders, state, topic)}, timeout_ms)
+    """The topic is as it was asked for already: a success, once its leaders that are not lost serve."""
+    waits = {topic.name: partial(_leaders, state, topic.topic_id, lost_too=False)}
+    return _once_served([], [outcome(topic.name)], waits, timeout_ms)
 
 
 class _Creation:
@@ -146,8 +147,9 @@ class _Creation:
             return  # an earlier try has made it, and it was deleted since: its id must not come back
         topic = self._state.topics.get(spec.name)
         if topic is not None:
-            self.waits[spec.name] = partial(leaders, self._state, topic)
-            if topic.topic_id == spec.topic_id:
+            own = topic.topic_id == spec.topic_id
+            self.waits[spec.name] = partial(_leaders, self._state, topic.topic_id, lost_too=own)
+            if own:
                 return  # an earlier try has made it, and the answer was lost
         self.make(spec)
 
@@ -173,11 +175,10 @@ class _Creation:
         check_compaction(policy, typed, spec.key_column)
 
         topic_id = spec.topic_id or self._around.new_topic_id()
-        actors: set[tuple[int, int]] = set()
         self.records.append(TopicRecord(spec.name, topic_id, schema, typed, spec.key_column))
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
-        self.records += new_partitions(self._placement, topic_id, range(partitions), factor, actors)
-        self.waits[spec.name] = lambda: frozenset(actors)
+        self.records += new_partitions(self._placement, topic_id, range(partitions), factor)
+        self.waits[spec.name] = partial(_leaders, self._state, topic_id)
         self._ids.add(topic_id)
         self._names.add(spec.name)
         self._partitions += partitions
@@ -188,10 +189,8 @@ class _Creation:
         return given or max(1, min(DEFAULT_REPLICAS_MAX, len(self._state.brokers)))
 
 
-def new_partitions(
-    placement: Placement, topic_id: bytes, numbers: range, factor: int, actors: set[tuple[int, int]]
-) -> list[PartitionRecord]:
-    """Records of new partitions; the replica actors that will lead them are added to `actors`.
+def new_partitions(placement: Placement, topic_id: bytes, numbers: range, factor: int) -> list[PartitionRecord]:
+    """Records of new partitions.
 
     A replica whose process counts as lost is left out of the ISR, for its loss would not be noticed again; it follows
     when it is back."""
@@ -200,7 +199,6 @@ def new_partitions(
         replicas, slots = placement.place(factor)
         places = dict(zip(replicas, slots, strict=True))
         isr = [one for one in replicas if placement.is_there(one, places[one])] or list(replicas)
-        actors.add((isr[0], places[isr[0]]))
         records.append(PartitionRecord(topic_id, number, replicas, slots, isr, [], isr[0], FIRST_LEADER_EPOCH, 0))
     return records
 
@@ -219,12 +217,11 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest, aro
                 f"ask for more than {present}, not {request.partitions}"
             )
         check_partitions(request.partitions - present, state.partition_count, around.config.max_partitions)
-        actors: set[tuple[int, int]] = set()
         numbers = range(present, request.partitions)
-        records = new_partitions(Placement(state), topic.topic_id, numbers, topic.replication_factor, actors)
+        records = new_partitions(Placement(state), topic.topic_id, numbers, topic.replication_factor)
     except RayQueueError as error:
         return Result([], TopicsResponse(-1, [outcome(request.name, error)]))
-    waits = {topic.name: lambda: frozenset(actors)}
+    waits = {topic.name: partial(_leaders, state, topic.topic_id, first=present)}
     return _once_served(list(records), [outcome(topic.name)], waits, request.timeout_ms)
 
 
@@ -296,10 +293,14 @@ def hosts(state: ClusterState, topic: Topic) -> Actors:
     return frozenset(found)
 
 
-def leaders(state: ClusterState, topic: Topic) -> Actors:
-    """The replica actors that lead partitions of the topic now, also those that have yet to register."""
-    found = ((partition.leader, state.slot_of(partition, partition.leader)) for partition in topic.partitions)
-    return frozenset((broker_id, slot) for broker_id, slot in found if slot is not None)
+def _leaders(state: ClusterState, topic_id: bytes, first: int = 0, lost_too: bool = True) -> Actors:
+    """The replica actors that lead the topic's partitions from `first` on now, also those that have yet to register.
+    Nobody, if the topic has been deleted."""
+    topic = state.topics_by_id.get(topic_id)
+    partitions = [] if topic is None else topic.partitions[first:]
+    found = ((partition.leader, state.slot_of(partition, partition.leader)) for partition in partitions)
+    actors = frozenset((broker_id, slot) for broker_id, slot in found if slot is not None)
+    return actors if lost_too else actors.difference(state.lost)
 
 
 def _topic(state: ClusterState, name: str) -> Topic:

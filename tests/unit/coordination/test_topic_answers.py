@@ -69,9 +69,9 @@ def test_who_loses_the_race_for_a_name_waits_for_the_leaders_too(cluster: Harnes
 
 
 def test_only_topics_whose_leader_is_late_time_out(cluster: Harness) -> None:
-    cluster.send(create(spec("a"), spec("b")))
+    cluster.send(create(with_id("a"), spec("b")))
     cluster.stop(cluster.incarnation(cluster.state.topics["a"].partitions[0].leader))
-    call = cluster.send(create(spec("a"), spec("b"), spec("bad name"), timeout_ms=1))
+    call = cluster.send(create(with_id("a"), spec("b"), spec("bad name"), timeout_ms=1))
     cluster.apply_all()
     cluster.advance(1)
     assert errors(cluster.answers[call]) == ["RequestTimeout", "TopicAlreadyExists", "InvalidTopic"]
@@ -91,3 +91,31 @@ def test_a_setting_that_a_living_replica_has_not_applied_in_time_is_no_success(c
     cluster.advance(100)
     (result,) = cluster.answers[call].results
     assert result.error == "RequestTimeout" and "broker 2 slot 0" in result.message
+
+
+def test_a_lost_leader_is_waited_for_only_by_who_made_the_topic(cluster: Harness) -> None:
+    mine = create(msgspec.structs.replace(with_id("a"), replication_factor=1))
+    first = cluster.send(mine)
+    cluster.lose(cluster.state.topics["a"].partitions[0].leader)
+    again = cluster.send(mine)
+    assert errors(cluster.call(create(spec("a")))) == ["TopicAlreadyExists"]
+    assert errors(cluster.call(CreatePartitionsRequest("a", 1))) == [""]
+    assert errors(cluster.change(CreatePartitionsRequest("a", 2))) == [""]
+    cluster.advance(mine.timeout_ms)
+    assert errors(cluster.answers[first]) == errors(cluster.answers[again]) == ["RequestTimeout"]
+
+
+def test_a_timeout_does_not_hide_that_the_topic_exists(cluster: Harness) -> None:
+    calls = [cluster.send(create(spec("a"), timeout_ms=1)) for _ in range(2)]
+    cluster.advance(1)
+    assert [errors(cluster.answers[call]) for call in calls] == [["RequestTimeout"], ["TopicAlreadyExists"]]
+
+
+@pytest.mark.parametrize(("name", "command"), [("b", create(spec("b"))), ("a", CreatePartitionsRequest("a", 2))])
+def test_a_new_partition_may_be_served_by_its_second_leader(cluster: Harness, name: str, command: object) -> None:
+    cluster.create("a")
+    call = cluster.send(command)
+    cluster.lose(cluster.state.topics[name].partitions[-1].leader)
+    assert call in cluster.unanswered
+    cluster.apply_all()
+    assert errors(cluster.answers[call]) == [""]
