@@ -327,7 +327,7 @@ class AdminClient(AdminGroups):
             assignment: {(topic, partition) or TopicPartition: broker ids, the preferred leader first}; more or fewer
                 than it had change its replication factor. None: what is under way is cancelled, the replicas stay.
             throttle: bytes a second at which each replica actor that leads feeds replicas that are being added, for all
-                reassignments under way; None: no limit.
+                reassignments under way; None: no limit, but a call that only cancels leaves the limit as it is.
 
         Raises:
             UnknownTopicOrPartition: there is no such topic or partition.

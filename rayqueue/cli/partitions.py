@@ -11,9 +11,10 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, connection_options, examples, json_option, once
+from rayqueue.errors import InvalidReplicaAssignment
 
 if TYPE_CHECKING:
-    from rayqueue.admin import AdminClient, PartitionReassignment
+    from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment
     from rayqueue.types import TopicPartition
 
 POLL_S = 0.5
@@ -77,9 +78,11 @@ def reassign(
     replaced = None if replace is None else _replicas(replace)
     parsed = once(_replicas(text) for text in assignments)
     with connection.admin() as admin:
+        if name is not None:
+            admin.describe_topic_config(name)  # raises if there is no such topic
         under_way = _under_way(admin, name)
         if cancel:
-            admin.reassign_partitions(dict.fromkeys(under_way))
+            admin.reassign_partitions(dict.fromkeys(under_way), throttle)
             text = f"Cancelled {output.count_text(len(under_way), 'reassignment')} of topic {name}."
         else:
             wanted = {(name or "", number): ids for number, ids in parsed.items()}
@@ -105,12 +108,20 @@ def _what(name: str | None) -> str:
 
 def _replaced(admin: AdminClient, name: str | None, old: int, others: list[int]) -> dict[tuple[str, int], list[int]]:
     """Of each partition that a broker has, the replicas with another one in its place: the one that has the fewest."""
+    known = sorted(broker.broker_id for broker in admin.describe_cluster().brokers)
+    if strangers := [broker for broker in (old, *others) if broker not in known]:
+        raise InvalidReplicaAssignment(
+            f"there is no broker {strangers[0]}, or it is gone and was replaced: there are {', '.join(map(str, known))}"
+        )
     topics = admin.describe_topics(internal=True)
-    has = Counter(broker for topic in topics for one in topic.partitions for broker in one.replicas)
+    has = Counter(broker for topic in topics for one in topic.partitions for broker in _target(one))
     found = {}
     for topic in topics:
         for one in topic.partitions if name in (None, topic.name) else ():
             if old not in one.replicas:
+                continue
+            if old in one.removing:  # on its way already; asked for again, so that this call's throttle holds
+                found[topic.name, one.partition] = _target(one)
                 continue
             free = [broker for broker in others if broker not in one.replicas]
             if not free:
@@ -121,8 +132,17 @@ def _replaced(admin: AdminClient, name: str | None, old: int, others: list[int])
                 )
             new = min(free, key=lambda broker: has[broker])
             has[new] += 1
-            found[topic.name, one.partition] = [new if broker == old else broker for broker in one.replicas]
+            found[topic.name, one.partition] = [new if broker == old else broker for broker in _target(one)]
     return found
+
+
+def _target(partition: PartitionDescription) -> list[int]:
+    """Its replicas once what is under way is done. The metadata does not tell their order: those that are added take
+    the places of those that are removed, as --replace puts them."""
+    adding = iter(partition.adding)
+    before = [broker for broker in partition.replicas if broker not in partition.adding]
+    places = [next(adding, None) if broker in partition.removing else broker for broker in before]
+    return [broker for broker in (*places, *adding) if broker is not None]
 
 
 def _under_way(admin: AdminClient, name: str | None) -> dict[TopicPartition, PartitionReassignment]:

@@ -73,6 +73,30 @@ def test_what_is_under_way_is_shown_and_cancelled(run, admin, cluster):
         cluster.start_replica(there)
 
 
+def test_a_replacement_that_is_repeated_changes_no_replicas(run, admin, cluster):
+    admin.create_topic("twice", 1, replication_factor=1)
+    (here,) = admin.describe_topic("twice").partitions[0].replicas
+    there, third = (here + 1) % 3, (here + 2) % 3
+    cluster.stop_replica(there)
+    try:
+        first = run("topic", "reassign", "twice", "--replace", f"{here}={there}").stdout
+        again = run("topic", "reassign", "twice", "--replace", f"{here}={there},{third}", "--throttle", "1000").stdout
+        assert again == first
+        run("topic", "reassign", "twice", "--replace", f"{there}={third}", "--wait")
+        assert admin.describe_topic("twice").partitions[0].replicas == [third]
+    finally:
+        cluster.start_replica(there)
+        admin.delete_topic("twice")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [("typo --replace 0=1", "typo"), ("typo --cancel", "typo"), ("--replace 99=1", "no broker 99")],
+)
+def test_an_unknown_topic_or_broker_is_an_error(run, arguments, said):
+    assert said in run("topic", "reassign", *arguments.split(), status=1).stderr
+
+
 def test_wrong_usage_is_said(run):
     for arguments in (["x"], ["x", "0=1", "--cancel"], ["x", "0"], ["x", "0=a"], ["x", "0=1", "--throttle", "0"]):
         assert run("topic", "reassign", *arguments, status=2).stderr

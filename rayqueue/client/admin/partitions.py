@@ -26,6 +26,7 @@ from rayqueue.types import TopicPartition
 
 Find = Callable[[str], TopicInfo]
 UNLIMITED = 0
+AS_IT_IS = -1
 
 
 class Election(NamedTuple):
@@ -92,7 +93,8 @@ def reassign_request(
         partition = partition_of(topics[name], number).partition
         brokers = None if replicas is None else _broker_ids(replicas, name, number)
         changes.append(Reassignment(topics[name].topic_id, partition, brokers))
-    return ReassignPartitionsRequest(changes, throttle or UNLIMITED)
+    only_cancels = all(change.replicas is None for change in changes)
+    return ReassignPartitionsRequest(changes, throttle or (AS_IT_IS if only_cancels else UNLIMITED))
 
 
 def _broker_ids(replicas: Any, topic: str, number: int) -> list[int]:
