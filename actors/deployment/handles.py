@@ -1,4 +1,4 @@
-"""Ray: names of our actors, how they are started, found, asked and ended. The only place that applies `ray.remote`.
+"""Ray: names of our actors, how they are started, found, asked and ended. The only place that makes Ray actors.
 
 Every actor is detached, takes no CPU, and has hard affinity to its node: its data lies there. Ray restarts its process
 for ever; when the node is lost, the coordinator's reconciliation starts it anew where the disk turns up. A handle may

@@ -63,10 +63,9 @@ def _restart_coordinators(name: str, timeout_s: float) -> None:
         before = _incarnation(handle)
         log.info("%s is restarted", one)
         try:
-            handles.ask(handle, "stop", timeout_s=STOP_TIMEOUT_S)
-        except RayQueueError as error:
-            log.warning("%s does not stop cleanly: %s", one, str(error).splitlines()[0])
-        handles.renew(handle)
+            _stop(handle, one)
+        finally:  # also after Ctrl-C, or it would stay stopped
+            handles.renew(handle)
         deadline = time.monotonic() + timeout_s
         while _incarnation(handle) in ("", before):
             if time.monotonic() > deadline:
@@ -107,13 +106,19 @@ def _stop_broker(name: str, broker_id: int) -> None:
     # First the broker: it would start its replica actors again. Its name stays taken until they have ended, so that
     # its successor does not meet them.
     present = [broker, *replicas]
-    for handle in present:
-        try:
-            handles.ask(handle, "stop", timeout_s=STOP_TIMEOUT_S)
-        except RayQueueError as error:
-            log.warning("a process of broker %d does not stop cleanly: %s", broker_id, str(error).splitlines()[0])
-    for handle in reversed(present):
-        handles.end(handle)
+    try:
+        for handle in present:
+            _stop(handle, f"a process of broker {broker_id}")
+    finally:  # also after Ctrl-C: a broker that has stopped is not started again while it keeps its name
+        for handle in reversed(present):
+            handles.end(handle)
+
+
+def _stop(handle: Any, who: str) -> None:
+    try:
+        handles.ask(handle, "stop", timeout_s=STOP_TIMEOUT_S)
+    except RayQueueError as error:
+        log.warning("%s does not stop cleanly: %s", who, str(error).splitlines()[0])
 
 
 def wait_in_sync(name: str, timeout_s: float, broker_id: int = -1, but: str = "") -> ClusterOverview:
