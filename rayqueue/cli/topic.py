@@ -38,7 +38,10 @@ topic.add_command(elect_leaders)
 @json_option
 @connection_options
 def list_topics(internal: bool, as_json: bool, connection: Connection) -> None:
-    """Lists topics with their partitions, records and sizes."""
+    """Lists topics with their partitions, records and sizes.
+
+    Records are counted as end offset minus start offset: for a compacted topic that is an upper bound.
+    """
     with connection.admin() as admin:
         topics = admin.describe_topics(internal=internal)
     if as_json:
@@ -127,7 +130,10 @@ def create(
 @json_option
 @connection_options
 def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
-    """Shows topics: partitions, leaders, replicas, offsets, sizes, columns and settings."""
+    """Shows topics: partitions, leaders, replicas, offsets, sizes, columns and settings.
+
+    Records are counted as end offset minus start offset: for a compacted topic that is an upper bound.
+    """
     with connection.admin() as admin:
         topics = admin.describe_topics(names)
         configs = {name: admin.describe_topic_config(name) for name in names}

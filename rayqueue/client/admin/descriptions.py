@@ -60,7 +60,7 @@ class PartitionDescription:
 
     @property
     def records(self) -> int | None:
-        """Records that can be read; None when the leader did not answer."""
+        """End minus start offset: the records, an upper bound if compacted; None when the leader did not answer."""
         if self.start_offset is None or self.end_offset is None:
             return None
         return self.end_offset - self.start_offset
@@ -93,7 +93,7 @@ class TopicDescription:
 
     @property
     def records(self) -> int | None:
-        """Records that can be read in all partitions; None when a leader did not answer."""
+        """The sum of the partitions' `records`, an upper bound if compacted; None when a leader did not answer."""
         counts = [p.records for p in self.partitions]
         known = [count for count in counts if count is not None]
         return sum(known) if len(known) == len(counts) else None
