@@ -20,9 +20,10 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @functools.cache
 def names() -> tuple[set[str], set[str]]:
-    """What the shells call, and all that they name: of `a.b.c` the `c`."""
+    """What the shells call, and all that they name: of `a.b.c` the `c`. The coordinator's node counts as one: it
+    drives two machines."""
     called, named = set(), set()
-    for path in (ROOT / "actors").rglob("*.py"):
+    for path in [*(ROOT / "actors").rglob("*.py"), ROOT / "rayqueue/coordination/node.py"]:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call):
                 called.add(last(node.func))

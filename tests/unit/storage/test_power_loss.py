@@ -65,7 +65,7 @@ def test_what_was_flushed_survives(tmp_path: Path, block: int, soak: int) -> Non
         log = Log.open(PowerLoss(), str(left), DEFAULT_SCHEMA, SETTINGS)
         end = history.log.log_end_offset
         assert max(history.flushed, history.start) <= log.log_end_offset <= max(end, history.start), seed
-        assert log.log_start_offset == history.start, seed
+        assert log.log_start_offset == history.start and log.hole is None, seed
         assert values(log) == expected(history.start, log.log_end_offset), seed
         snapshot = log.latest_snapshot()
         assert snapshot is None or (snapshot[0] <= log.log_end_offset and snapshot[1] == b"state at %d" % snapshot[0])
