@@ -156,7 +156,7 @@ def _verify_directory(directory: str) -> Iterator[SegmentReport]:
         if previous is not None and report.base_offset != previous.next_offset:
             missing = f"offsets {previous.next_offset} to {report.base_offset - 1} are missing before this segment"
             report.problems.append(Problem(file, 0, previous.next_offset, missing))
-        if i + 1 < len(files) and not report.closed and os.path.exists(files[i + 1]):  # else cut back since
+        if i + 1 < len(files) and not report.closed and _stays_open(report, files[i + 1]):
             report.problems.append(
                 Problem(file, report.size, report.next_offset, "no end-of-stream marker although it is closed")
             )
@@ -168,6 +168,11 @@ def _verify_directory(directory: str) -> Iterator[SegmentReport]:
             report.problems += _lost_end(directory, noted, report.next_offset)
         previous = report
         yield report
+
+
+def _stays_open(report: SegmentReport, following: str) -> bool:
+    """A writer closes a segment just after it has made the following one; and that one may have been cut off since."""
+    return not _soon(lambda: OsFiles().size(report.path) != report.size or not os.path.exists(following))
 
 
 def _checkpoint(directory: str) -> checkpoints.Checkpoint | None:

@@ -65,7 +65,7 @@ class Checker:
             return
         assert isinstance(value, Offset)
         self.commits += 1
-        assert group.holders.get(partition) == value.member_id, f"{value} is not of who holds {partition.partition}"
+        assert group.holders.get(partition) == value.committer_id, f"{value} is not of who holds {partition.partition}"
         if before is not None:
             assert value.offset >= before.offset, f"partition {partition.partition} goes back from {before} to {value}"
 

@@ -281,3 +281,12 @@ def test_a_write_under_way_is_waited_for(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(verifying, "sleep", lambda _: [path.write_bytes(whole[path]) for path in whole])
     assert problems(tmp_path) == []
     running.close()
+
+
+def test_a_segment_that_is_closed_a_moment_after_the_next_began(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    segment = segments(log)[1]
+    whole = segment.read_bytes()
+    segment.write_bytes(whole.removesuffix(END_OF_STREAM))
+    assert len(problems(log)) == 1
+    monkeypatch.setattr(verifying, "sleep", lambda _: segment.write_bytes(whole))
+    assert problems(log) == []
