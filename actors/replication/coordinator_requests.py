@@ -139,7 +139,7 @@ class CoordinatorRequests:
         if not reports:
             return
         logs = [
-            LogEnd(p.topic_id, p.partition, effect.leader_epoch, effect.last_epoch, effect.log_end)
+            LogEnd(p.topic_id, p.partition, effect.leader_epoch, effect.last_epoch, effect.log_end, effect.has_hole)
             for p, effect in reports.items()
         ]
         try:

@@ -207,6 +207,7 @@ class FollowStream(PushStream[FeedSubscription]):
             high_watermark, start = subscription.told = partition.high_watermark, partition.log.log_start_offset
             epoch, end = subscription.leader_epoch, fresh.next_offset
             part = FollowPart(subscription.id, epoch, high_watermark, start, end, fresh.entries, file=fresh.file)
+            part.damaged_below = partition.log.damaged_below
             self._exchange.send(self._encode([part]), None if fresh.row is None else [fresh.row])
             return True
         finally:
@@ -224,6 +225,7 @@ class FollowStream(PushStream[FeedSubscription]):
         high_watermark, start = partition.high_watermark, partition.log.log_start_offset
         end = partition.log.log_end_offset
         part = FollowPart(subscription.id, subscription.leader_epoch, high_watermark, start, end)
+        part.damaged_below = partition.log.damaged_below
         offset = subscription.offset
         try:
             found = self._read_allowed(subscription, end, max_bytes)

@@ -286,7 +286,7 @@ def _event(part: FollowPart, row: pa.Buffer | None) -> ev.FollowerEvent:
     batches: list[FedBatch] = []
     if row is not None:
         headers, batches = _batches(part.entries, row)
-    return ev.Fed(epoch, headers, list(batches), part.high_watermark, part.log_start)
+    return ev.Fed(epoch, headers, list(batches), part.high_watermark, part.log_start, part.damaged_below)
 
 
 def _producers(part: FollowPart) -> ProducerStates | None:

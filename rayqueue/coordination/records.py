@@ -64,11 +64,13 @@ class UncleanReplica(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         last_epoch, log_end: of its log, as it has said since; -1: not said.
+        has_hole: records before that end are missing.
     """
 
     broker_id: int
     last_epoch: int = -1
     log_end: int = -1
+    has_hole: bool = False
 
 
 class PartitionRecord(msgspec.Struct, tag=6, array_like=True, frozen=True):

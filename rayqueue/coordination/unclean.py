@@ -60,20 +60,14 @@ def after_come_back(state: ClusterState, broker_id: int, slot: int) -> list[Part
     return [record for record in found if record is not None]
 
 
-def with_log_end(
-    state: ClusterState, partition: PartitionRecord, broker_id: int, last_epoch: int, log_end: int
-) -> PartitionRecord | None:
-    """The partition once a replica has said where its log ends; None when that is asked of it no more."""
-    return _with_known(state, partition, UncleanReplica(broker_id, last_epoch, log_end))
-
-
 def _asked_anew(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
     """The partition once a replica has a new process: its files may have lost something since the one before said where
     its log ends."""
-    return _with_known(state, partition, UncleanReplica(broker_id)) or _by_log(state, partition, broker_id)
+    return with_log_end(state, partition, UncleanReplica(broker_id)) or _by_log(state, partition, broker_id)
 
 
-def _with_known(state: ClusterState, partition: PartitionRecord, known: UncleanReplica) -> PartitionRecord | None:
+def with_log_end(state: ClusterState, partition: PartitionRecord, known: UncleanReplica) -> PartitionRecord | None:
+    """The partition once this is known of a replica's log; None when that is asked of it no more."""
     unclean = [known if one.broker_id == known.broker_id else one for one in partition.unclean]
     if not awaits_logs(partition) or unclean == partition.unclean:
         return None
@@ -136,9 +130,9 @@ def _by_log(state: ClusterState, partition: PartitionRecord, there: int) -> Part
     unclean = partition.unclean
     if not awaits_logs(partition) or (len(unclean) > 1 and any(one.log_end < 0 for one in unclean)):
         return None
-    highest = max((one.last_epoch, one.log_end) for one in unclean)
-    # Logs with the same end hold the same: the first of those that are there, by the order of placement, will do.
-    able = {one.broker_id for one in unclean if (one.last_epoch, one.log_end) == highest}
+    highest = max((one.last_epoch, one.log_end, not one.has_hole) for one in unclean)
+    # Whole logs with the same end hold the same: the first of those that are there, by placement, will do.
+    able = {one.broker_id for one in unclean if (one.last_epoch, one.log_end, not one.has_hole) == highest}
     present = (one for one in partition.replicas if one in able and (one == there or state.is_there(partition, one)))
     best = next(present, None)
     if best is None:

@@ -163,13 +163,15 @@ class IsrRefused(msgspec.Struct, frozen=True, gc=False):
 
 
 class Fed(msgspec.Struct, gc=False):
-    """The leader's answer to the latest `Follow`: batches, or only news of its watermarks. refs: the shell's."""
+    """The leader's answer to the latest `Follow`: batches, or only news of its watermarks. refs: the shell's.
+    damaged_below: the leader's own log lacks some of the records below this offset."""
 
     leader_epoch: int
     headers: list[BatchHeader]
     refs: list[Any]
     high_watermark: int
     log_start: int
+    damaged_below: int = 0
 
 
 class Diverged(msgspec.Struct, frozen=True, gc=False):
@@ -336,6 +338,7 @@ class ReportLogEnd(msgspec.Struct, frozen=True, gc=False):
     leader_epoch: int
     last_epoch: int
     log_end: int
+    has_hole: bool = False
 
 
 # --- effects of a follower -----------------------------------------------------------------------------------------

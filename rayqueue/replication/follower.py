@@ -138,10 +138,11 @@ class Follower:
         log = self._log
         effects: list[ev.Effect] = []
         if log.hole is not None:
-            start, end = log.hole
-            if max(start, event.log_start) < min(end, log.log_end):
-                return self._cut_at_hole(start)
-            effects = log.forget_hole()  # it has been cut off, or the leader has deleted those records
+            cut = self._cut_to_fill(log.hole, event)
+            if cut is not None:
+                self.state, self._given = State.CUTTING, None
+                return [ev.Unfollow(), cut]
+            effects = log.forget_hole()
         self.state = State.FED
         for header, ref in zip(event.headers, event.refs, strict=True):
             if not self._continues(header):
@@ -156,11 +157,16 @@ class Follower:
         self._leader_log_start = max(self._leader_log_start, event.log_start)
         return effects + self.advance()
 
-    def _cut_at_hole(self, start: int) -> list[ev.Effect]:
-        """Gives up all from the hole on, to copy it again. Only now that a leader feeds this log: until then the
-        records after the hole may have been the only ones left."""
-        self.state, self._given = State.CUTTING, None
-        return [ev.Unfollow(), ev.Truncate(start) if start > self._log.log_start else ev.ResetLog(0)]
+    def _cut_to_fill(self, hole: tuple[int, int], leader: ev.Fed) -> ev.Truncate | ev.ResetLog | None:
+        """How to give up all from the hole on, to copy it again. Asked only once a leader feeds this log: until then
+        the records after the hole may be the only ones left."""
+        start, end = hole
+        if max(start, leader.log_start) >= min(end, self._log.log_end):
+            return None  # it has been cut off, or the leader has deleted those records
+        kept = start if start > self._log.log_start else 0
+        if leader.damaged_below > max(kept, leader.log_start):
+            return None  # the leader lacks some of what would be given up
+        return ev.Truncate(kept) if kept else ev.ResetLog(0)
 
     def _continues(self, header: BatchHeader) -> bool:
         fits = header.base_offset == self._log.log_end <= header.last_offset + 1

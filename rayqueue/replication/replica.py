@@ -214,7 +214,8 @@ class Replica:
         self._partition_epoch, self._isr = assignment.partition_epoch, assignment.isr
         effects: list[ev.Effect] = []
         if assignment.report:
-            effects = [ev.ReportLogEnd(assignment.leader_epoch, self._log.last_epoch, self._log.log_end)]
+            log = self._log
+            effects = [ev.ReportLogEnd(assignment.leader_epoch, log.last_epoch, log.log_end, log.hole is not None)]
         if assignment.leader_epoch == self.leader_epoch:
             return effects + (self.role.reassign(assignment, now_ms) if isinstance(self.role, Leader) else [])
         first, self.leader_epoch = self.leader_epoch < 0, assignment.leader_epoch

@@ -33,7 +33,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
         leader_epochs: (epoch, its first offset) of epochs that began below the recovery point, ascending.
         compacted: below this offset the log has been compacted.
         committed: below this offset the records were committed when it was written; -1: not known.
-        is_short: see `Log.is_short`. hole: see `Log.hole`.
+        is_short: see `Log.is_short`.
+        hole, damaged_below: see `Log.hole` and `Log.damaged_below`.
         segment_created_ms: when the active segment got its first batch, ms since the epoch; -1: not known.
     """
 
@@ -46,6 +47,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     compacted: int = 0
     is_short: bool = False
     hole: tuple[int, int] | None = None
+    damaged_below: int = 0
     version: int = _VERSION
 
 

@@ -15,6 +15,7 @@ from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.protocol.batch_header import NO_TIMESTAMP
 from rayqueue.protocol.index_entries import Entries, sound_entries
 from rayqueue.storage import checkpoint as checkpoints
+from rayqueue.storage import deletion_marks
 from rayqueue.storage.begun_mark import BegunMark
 from rayqueue.storage.checkpoint import Checkpoint
 from rayqueue.storage.epochs import epochs_from
@@ -132,6 +133,7 @@ class Durability:
                 compacted=state.compacted,
                 is_short=state.is_short,
                 hole=state.hole,
+                damaged_below=state.damaged_below,
             )
             checkpoints.write(state.files, state.directory, checkpoint, durable)
             self._checkpointed = point
@@ -180,6 +182,8 @@ class Durability:
                     # checkpoint: nothing else on disk tells where the log ends.
                     last = [] if state.segments else gone[-1:]
                     gone = [segment for segment in gone if segment not in last]
+                    if gone:
+                        deletion_marks.write(state.files, state.directory, gone[-1].next_offset)
                     _remove(gone)
                     gone = last
                     if not self._try_checkpoint():
@@ -230,6 +234,7 @@ class Durability:
         except OSError:
             self._flushed, state.log_start, state.committed, state.epochs, state.compacted = before
             raise
+        state.damaged_below = min(state.damaged_below, end)
 
     def note_rewrite(self) -> None:
         """Writes the next generation to the checkpoint before files are replaced, so that the next process has it even
@@ -259,8 +264,11 @@ class Durability:
 
     def forget_hole(self) -> None:
         """See `Log.forget_hole`."""
+        state = self._state
         with self.alone():
-            self._state.hole = None
+            if state.hole is not None and state.hole[1] <= state.log_end:  # else it has been cut off
+                state.damaged_below = max(state.damaged_below, state.hole[1])
+            state.hole = None
             self._note()
 
     def _note(self) -> None:

@@ -125,6 +125,11 @@ class Log:
         after them; None: it did not. Such a log `is_short` at every start, until `forget_hole`."""
         return self._state.hole
 
+    @property
+    def damaged_below(self) -> int:
+        """The end of the last hole that nobody could fill, 0: none. Later starts do not miss those records again."""
+        return self._state.damaged_below
+
     def forget_hole(self) -> None:
         """Clears `hole`: it has been cut off, or nobody can fill it. Raises: as `flush`."""
         self._durability.forget_hole()

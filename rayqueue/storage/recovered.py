@@ -20,7 +20,8 @@ class Recovered:
         committed: as the checkpoint has it, but not above the end; -1: not known.
         compacted: below it the log has been compacted.
         repairs: what was put right, in words.
-        is_short: see `Log.is_short`. hole: see `Log.hole`.
+        is_short: see `Log.is_short`.
+        hole, damaged_below: see `Log.hole` and `Log.damaged_below`.
     """
 
     segments: list[Segment] = field(default_factory=list)
@@ -34,6 +35,12 @@ class Recovered:
     repairs: list[str] = field(default_factory=list)
     is_short: bool = False
     hole: tuple[int, int] | None = None
+    damaged_below: int = 0
+
+    def note_gap(self, base: int, following: int) -> None:
+        """The segment at `base` does not reach to the following one: a hole, unless that was accepted before."""
+        if following > self.damaged_below:
+            self.note_hole(base, following)
 
     def note_hole(self, start: int, end: int) -> None:
         """Durable records are missing between these offsets. Several holes count as one, with all between them."""

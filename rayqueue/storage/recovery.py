@@ -27,7 +27,7 @@ from rayqueue.protocol.ipc import END_OF_STREAM
 from rayqueue.protocol.schemas import serialize_schema
 from rayqueue.protocol.sparse import sparse_schema
 from rayqueue.storage import checkpoint as checkpoints
-from rayqueue.storage import scan, snapshots
+from rayqueue.storage import deletion_marks, scan, snapshots
 from rayqueue.storage.checkpoint import Checkpoint
 from rayqueue.storage.epochs import epochs_of
 from rayqueue.storage.files import PASSING, TEMPORARY, FileSystem, replace_file
@@ -91,6 +91,7 @@ class Recovery:
             result.log_start_offset = checkpoint.log_start_offset
             result.recovery_point = checkpoint.recovery_point
             result.generation = checkpoint.generation
+            result.damaged_below = checkpoint.damaged_below
             if checkpoint.hole is not None:
                 result.note_hole(*checkpoint.hole)
         bases = self._tidy(names)
@@ -100,7 +101,7 @@ class Recovery:
             result.is_short = self._rewritten = True
             result.repairs.append(f"{self._directory} has lost files")
         if bases:
-            if result.log_start_offset < min(bases[0], result.recovery_point):
+            if max(result.log_start_offset, deletion_marks.highest(names)) < min(bases[0], result.recovery_point):
                 result.note_hole(result.log_start_offset, bases[0])
             result.log_start_offset = max(result.log_start_offset, bases[0])
         while bases:
@@ -114,7 +115,7 @@ class Recovery:
                 self._drop(bases, segment.next_offset)
                 break
             if bases and segment.next_offset < bases[0]:
-                result.note_hole(base, bases[0])
+                result.note_gap(base, bases[0])
         self._finish()
         return result
 
@@ -129,7 +130,7 @@ class Recovery:
         stems = {f"{base:020d}" for base in keep}
         for name in names:
             stray = name.endswith(INDEX_SUFFIX) and name[: -len(INDEX_SUFFIX)] not in stems
-            if stray or name.endswith(TEMPORARY):
+            if stray or name.endswith(TEMPORARY) or 0 <= deletion_marks.highest([name]) <= start:
                 self._files.remove(os.path.join(self._directory, name))
         return keep
 
@@ -151,7 +152,7 @@ class Recovery:
             found = self._edges(base, index_size, data_size)
             if found is not None:
                 if found.reason:
-                    self._result.note_hole(base, following)
+                    self._result.note_gap(base, following)
                 elif data_size < found.size + len(END_OF_STREAM):
                     self._cut(segment_path(self._directory, base, DATA_SUFFIX), found.size, closed=True)
                 return self._made(base, found.entries, found.size, True, index_size // ENTRY_SIZE), True
@@ -367,6 +368,7 @@ class Recovery:
                     compacted=result.compacted,
                     is_short=result.is_short,
                     hole=result.hole,
+                    damaged_below=result.damaged_below,
                 )
             )
 

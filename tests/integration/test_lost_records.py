@@ -333,3 +333,26 @@ def test_a_closed_segment_that_is_lost_is_copied_again(tmp_path: Path, number: i
             cluster.start_replica(1 - first)
         with rayqueue.Consumer("t", auto_offset_reset="earliest", stop_at="latest", mapped_reads=False, **where) as one:
             assert [message.value for message in one] == values
+
+
+@pytest.mark.parametrize("lost", [[0], [1, 3]])
+def test_where_logs_with_holes_are_compared_no_segment_is_given_up(tmp_path: Path, lost: list[int]) -> None:
+    """The last one in sync has lost a segment; the other one has all, or has lost another."""
+    with InProcessCluster(tmp_path, brokers=2) as cluster:
+        where = {"bootstrap_servers": cluster.bootstrap_servers}
+        with rayqueue.AdminClient(where) as admin, rayqueue.Producer(where) as producer:
+            admin.create_topic("t", replication_factor=2, config={"segment.bytes": 4096})
+            for _ in range(20):
+                producer.produce("t", bytes(200)).result(TIMEOUT_S)
+            first = admin.describe_topic("t").partitions[0].leader
+            cluster.stop_replica(1 - first)
+            eventually(lambda: admin.describe_topic("t").partitions[0].isr == [first], TIMEOUT_S)
+            cluster.stop_replica(first)
+            names = sorted({path.name for path in tmp_path.glob("*/partitions/t-*/*.arrow")})
+            for broker_id, number in zip((first, 1 - first), reversed(lost), strict=False):
+                next(tmp_path.glob(f"{broker_id}/partitions/t-*/{names[number]}")).unlink()
+            cluster.start_replica(first)
+            cluster.start_replica(1 - first)
+            eventually(lambda: len(admin.describe_topic("t").partitions[0].isr) == 2, TIMEOUT_S)
+            assert producer.produce("t", b"more").result(TIMEOUT_S).offset == 20
+            assert {path.name for path in tmp_path.glob("*/partitions/t-*/*.arrow")} >= set(names)

@@ -15,6 +15,7 @@ from rayqueue.coordination.records import (
     ProducerIdsRecord,
     Record,
     ReplicaActorRecord,
+    UncleanReplica,
 )
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import after_clean_start, after_unclean_start, with_log_end
@@ -171,7 +172,8 @@ def report_log_ends(state: ClusterState, request: ReportLogEnds, _: Surroundings
         if partition.leader_epoch == log.leader_epoch and state.slot_of(partition, request.broker_id) == request.slot:
             open_now = after_repair(state, topic, partition, request.broker_id, request.incarnation)
             partition = open_now or partition
-            record = with_log_end(state, partition, request.broker_id, log.last_epoch, log.log_end) or open_now
+            known = UncleanReplica(request.broker_id, log.last_epoch, log.log_end, log.has_hole)
+            record = with_log_end(state, partition, known) or open_now
             if record is not None:
                 records.append(record)
     return Result(records, Empty())

@@ -71,6 +71,7 @@ class FollowPart(msgspec.Struct, array_like=True):
             follower's last the leader's latest is `epoch`, and ends at `end`.
         producers: when the follower's log has to begin anew: what the leader knows of them below where that is
             (`replication.producer_state`); empty: not told.
+        damaged_below: the leader's log lacks some of the records below this offset.
     """
 
     subscription: int
@@ -84,6 +85,7 @@ class FollowPart(msgspec.Struct, array_like=True):
     end: int = -1
     producers: bytes = b""
     file: str = ""
+    damaged_below: int = 0
 
 
 class FollowResponse(msgspec.Struct, array_like=True):

@@ -67,6 +67,7 @@ class LogEnd(msgspec.Struct, array_like=True):
     leader_epoch: int
     last_epoch: int
     log_end: int
+    has_hole: bool = False  # records before its end are missing
 
 
 class ReportLogEnds(msgspec.Struct, array_like=True):

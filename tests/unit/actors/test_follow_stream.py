@@ -51,7 +51,7 @@ class Leader:
         theirs.settimeout(TIMEOUT_S)
         self.replica = SimpleNamespace(leader_epoch=EPOCH)
         self.log = SimpleNamespace(log_start_offset=0, log_end_offset=0, read=self._read, active_file=self._file)
-        self.rolled_at = 0
+        self.rolled_at = self.log.damaged_below = 0
         self.size = 100  # of a batch in the log
         self.asked: list[int] = []  # how much was to be read of it at once
         self.news: list[FromFollower] = []

@@ -332,3 +332,14 @@ def test_whatever_comes_and_goes_a_leader_has_all_that_was_acked_or_the_highest_
             assert ends[now.leader] == max(ends[b] for b in members), "another has more"
             acked = min(acked, ends[now.leader])
     assert seed or by_log
+
+
+def test_of_logs_with_the_same_end_a_whole_one_leads() -> None:
+    machines = Machines()
+    first, second, _ = replicas = machines.partition.replicas
+    machines.power_failure()
+    for one in replicas:
+        machines.start(one)
+    for one in replicas:
+        machines.report(one, 0, 120, has_hole=one == first)
+    assert machines.partition.leader == second

@@ -50,3 +50,11 @@ def test_a_replica_that_had_to_lead_with_it_is_in_sync_and_keeps_its_log() -> No
     cluster.run().lead(1, [1, 2])
     cluster.run()
     assert done(cluster) == [ev.ForgetHole(), ev.AckFollow(2, 6)]
+
+
+@pytest.mark.parametrize(("damaged_below", "first"), [(2, ev.Truncate(2)), (3, ev.ForgetHole())])
+def test_a_follower_gives_up_nothing_that_its_leader_may_lack(damaged_below: int, first: ev.Effect) -> None:
+    cluster = with_hole((2, 4))
+    cluster.lead(1, [1])
+    cluster[2].step(ev.Fed(1, [], [], 6, 0, damaged_below))
+    assert done(cluster)[0] == first

@@ -163,3 +163,18 @@ def test_a_first_segment_that_is_gone_is_missed_by_every_start_until_it_is_forgo
     log.forget_hole()
     log = opened(tmp_path)
     assert not log.is_short and log.hole is None
+
+
+def test_a_hole_that_nobody_could_fill_is_not_missed_again(tmp_path: Path) -> None:
+    log = opened(tmp_path)
+    fill(log, 20, count=3)
+    log.close()
+    _, second, third, *_ = sorted((tmp_path / "partitions" / "p").glob("*.arrow"))
+    second.unlink()
+    log = opened(tmp_path)
+    log.accept_end()
+    log.forget_hole()
+    log = opened(tmp_path)
+    assert (log.is_short, log.hole, log.damaged_below) == (False, None, int(third.stem))
+    log.reset(0)
+    assert log.damaged_below == 0

@@ -285,3 +285,18 @@ def test_what_a_full_disk_had_no_room_to_note_is_noted_when_there_is_some(tmp_pa
     log.flush()
     log = open_log(tmp_path, files)
     assert not log.is_short
+
+
+def test_segments_deleted_without_room_for_a_checkpoint_are_not_taken_for_lost(tmp_path: Path) -> None:
+    files = FullDisk()
+    log = Log.open(files, str(tmp_path / "p"), DEFAULT_SCHEMA, SETTINGS)
+    fill(log, 20)
+    log.flush()
+    files.room = 0
+    with pytest.raises(StorageError, match="free space"):
+        log.delete_before(11)
+    again = Log.open(FastFiles(), str(tmp_path / "p"), DEFAULT_SCHEMA, SETTINGS)
+    assert again.log_start_offset > 0 and not again.is_short
+    again.delete_before(11)
+    Log.open(FastFiles(), str(tmp_path / "p"), DEFAULT_SCHEMA, SETTINGS)
+    assert not list((tmp_path / "p").glob("*.start"))
