@@ -241,3 +241,15 @@ def test_what_comes_late_by_an_exchange_that_was_given_up_is_void() -> None:
     second.shard.step(Closed("g", "b", old))
     shard.pass_time(5_000)
     assert second.heartbeat().error == "", "the end of the old exchange is not that of the member"
+
+
+def test_partitions_that_are_wanted_back_before_they_were_let_go_were_never_lost() -> None:
+    shard = Shard(t=2)
+    first, second = Member(shard, "a", "t"), Member(shard, "b", "t")
+    given_at = first.join().member_epoch
+    calm(first)
+    second.join()
+    second.heartbeat(-1)
+    assert first.commit(epoch=given_at, t_0=1, t_1=1) == ["", ""]
+    first.hear()
+    assert len(first.assignment) == 2

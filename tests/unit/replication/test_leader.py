@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rayqueue.config.topic import TopicConfig
-from rayqueue.protocol.batch_header import LOG_APPEND_TIME
+from rayqueue.protocol.batch_header import LOG_APPEND_TIME, BatchHeader
 from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.replication import events as ev
 from rayqueue.replication.leader_epochs import LeaderEpochs
@@ -339,3 +339,9 @@ def test_a_group_coordinator_of_an_older_leader_epoch_is_refused() -> None:
     shell.produce("present", batch(producer=GROUP_PRODUCER_BASE, epoch=1, sequence=0, leader_epoch=3))
     shell.produce("a user's", batch(producer=5, epoch=1, sequence=0, leader_epoch=2))
     assert len(shell.unwritten) == 2
+
+
+def test_of_batches_read_back_from_the_log_only_the_last_are_remembered() -> None:
+    states = ProducerStates()
+    states.replay((BatchHeader(n, n, 1, 0, 7, 0, n, 0, 0, 0, 0) for n in range(REMEMBERED_BATCHES + 1)), 0)
+    assert (states.below(1).ids(), states.below(2).ids()) == (frozenset(), {7})
