@@ -71,7 +71,7 @@ class FollowPart(msgspec.Struct, array_like=True):
             follower's last the leader's latest is `epoch`, and ends at `end`.
         producers: when the follower's log has to begin anew: what the leader knows of them below where that is
             (`replication.producer_state`); empty: not told.
-        damaged_below: the leader's log lacks some of the records below this offset.
+        damaged_below: the leader's log may lack records below this offset; anywhere, if it does not say.
     """
 
     subscription: int
@@ -85,7 +85,7 @@ class FollowPart(msgspec.Struct, array_like=True):
     end: int = -1
     producers: bytes = b""
     file: str = ""
-    damaged_below: int = 0
+    damaged_below: int = 2**63 - 1
 
 
 class FollowResponse(msgspec.Struct, array_like=True):

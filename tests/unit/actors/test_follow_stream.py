@@ -67,7 +67,7 @@ class Leader:
         assert self.heard.acquire(timeout=TIMEOUT_S)
         self.subscription: FeedSubscription = self.news[0].event.ref
         self.stream.feed(self.subscription, 0)
-        assert self.next() == (FollowPart(1, EPOCH, 0, 0, 0), b"")
+        assert self.next() == (FollowPart(1, EPOCH, 0, 0, 0, damaged_below=0), b"")
 
     def _submit(self, news: FromFollower) -> None:
         self.news.append(news)
@@ -122,7 +122,7 @@ def test_a_follower_that_has_all_before_it_is_fed_what_was_written_with_the_wate
     leader.stream.on_news(leader.subscription)  # it has been told all of it
     leader.high_watermark = 2
     leader.stream.on_news(leader.subscription)
-    assert leader.next() == (FollowPart(1, EPOCH, 2, 0, 2), b"")
+    assert leader.next() == (FollowPart(1, EPOCH, 2, 0, 2, damaged_below=0), b"")
 
 
 def test_one_that_has_not_is_fed_from_the_log_in_order(leader: Leader) -> None:

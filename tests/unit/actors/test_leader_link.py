@@ -172,3 +172,9 @@ def test_a_leader_that_cannot_be_reached_is_logged_once(
     links.close()
     # Threads of earlier tests may have something to say, too.
     assert [record.levelname for record in caplog.records if "at unreachable:1" in record.getMessage()] == ["INFO"]
+
+
+def test_a_leader_of_a_version_that_does_not_tell_of_holes_is_not_taken_for_whole() -> None:
+    log_end = 1 << 40
+    fed = leader_link._event(codec.decode(codec.encode([1, 5, 0, 0, log_end]), FollowPart), None)
+    assert isinstance(fed, ev.Fed) and fed.damaged_below >= log_end
