@@ -21,7 +21,6 @@ from rayqueue.client.arguments import (
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.arguments import split_arguments, topic_list
 from rayqueue.client.consumer.assignment import Assignment, Callback, stops
-from rayqueue.client.consumer.commits import Commits
 from rayqueue.client.consumer.core.fetcher import COMMITTED
 from rayqueue.client.consumer.core.subscription import Subscription
 from rayqueue.client.consumer.dataframes import frame_of
@@ -30,6 +29,7 @@ from rayqueue.client.consumer.guard import Guard
 from rayqueue.client.consumer.positions import OffsetAndTimestamp
 from rayqueue.client.consumer.reader import Reader
 from rayqueue.client.groups.assignment import GroupAssignment
+from rayqueue.client.groups.commits import Commits
 from rayqueue.client.groups.membership import Membership
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ConfigError

@@ -128,6 +128,12 @@ def test_the_actors_packages_stand_upon_each_other() -> None:
     assert [pair for pair in sorted(found) if pair[0] != pair[1] and set(pair) <= set(SHELLS)] == []
 
 
+def test_groups_stand_upon_the_consumers_parts() -> None:
+    parts = {module: path for module, path in MODULES.items() if within(module, "rayqueue.client.consumer")}
+    found = {name for module, path in parts.items() for _, name in imports(module, path)}
+    assert found and not {name for name in found if name.startswith(("rayqueue.client.groups", "rayqueue.consumer"))}
+
+
 def layer_of(module: str) -> str | None:
     return next((layer for layer in ALLOWED if within(module, layer)), None)
 

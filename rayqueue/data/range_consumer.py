@@ -7,7 +7,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-from rayqueue.client.consumer.offset_consumer import OffsetConsumer
+from rayqueue.client.offset_consumer import OffsetConsumer
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.data.positions import bounds_of
 from rayqueue.data.reading import OnMissing

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
-from rayqueue.client.consumer.interval_consumer import IntervalConsumer
+from rayqueue.client.interval_consumer import IntervalConsumer
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError, UnknownTopicOrPartition
 from rayqueue.types import TopicPartition
