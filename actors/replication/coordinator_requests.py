@@ -139,8 +139,8 @@ class CoordinatorRequests:
         if not reports:
             return
         logs = [
-            LogEnd(p.topic_id, p.partition, effect.leader_epoch, effect.last_epoch, effect.log_end, effect.has_hole)
-            for p, effect in reports.items()
+            LogEnd(p.topic_id, p.partition, told.leader_epoch, told.last_epoch, told.log_end, p.log.lacks_records)
+            for p, told in reports.items()
         ]
         try:
             self._channel.call("report_log_ends", ReportLogEnds(*self._who, logs), Empty, TIMEOUT_S)

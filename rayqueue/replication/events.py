@@ -338,7 +338,6 @@ class ReportLogEnd(msgspec.Struct, frozen=True, gc=False):
     leader_epoch: int
     last_epoch: int
     log_end: int
-    has_hole: bool = False
 
 
 # --- effects of a follower -----------------------------------------------------------------------------------------

@@ -215,7 +215,7 @@ class Replica:
         effects: list[ev.Effect] = []
         if assignment.report:
             log = self._log
-            effects = [ev.ReportLogEnd(assignment.leader_epoch, log.last_epoch, log.log_end, log.hole is not None)]
+            effects = [ev.ReportLogEnd(assignment.leader_epoch, log.last_epoch, log.log_end)]
         if assignment.leader_epoch == self.leader_epoch:
             return effects + (self.role.reassign(assignment, now_ms) if isinstance(self.role, Leader) else [])
         first, self.leader_epoch = self.leader_epoch < 0, assignment.leader_epoch

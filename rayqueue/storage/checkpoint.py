@@ -34,7 +34,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         compacted: below this offset the log has been compacted.
         committed: below this offset the records were committed when it was written; -1: not known.
         is_short: see `Log.is_short`.
-        hole, damaged_below: see `Log.hole` and `Log.damaged_below`.
+        hole, damaged_below: see `Log.hole` and `Log.damaged_below`. damaged_from: none of that lies below it.
         segment_created_ms: when the active segment got its first batch, ms since the epoch; -1: not known.
     """
 
@@ -47,6 +47,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     compacted: int = 0
     is_short: bool = False
     hole: tuple[int, int] | None = None
+    damaged_from: int = 0
     damaged_below: int = 0
     version: int = _VERSION
 

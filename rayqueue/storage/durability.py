@@ -133,6 +133,7 @@ class Durability:
                 compacted=state.compacted,
                 is_short=state.is_short,
                 hole=state.hole,
+                damaged_from=state.damaged_from,
                 damaged_below=state.damaged_below,
             )
             checkpoints.write(state.files, state.directory, checkpoint, durable)
@@ -220,8 +221,9 @@ class Durability:
             OSError: it could not be noted; nothing has changed.
         """
         state = self._state
-        before = self._flushed, state.log_start, state.committed, state.epochs, state.compacted
+        before = self._flushed, state.log_start, state.committed, state.epochs, state.compacted, state.damaged_below
         state.cuts += 1
+        state.damaged_below = min(state.damaged_below, end) if end > max(start, state.damaged_from) else 0
         state.epochs = [epoch for epoch in state.epochs if epoch[1] < sound]
         self._flushed = end if start == end else min(self._flushed, end)
         state.committed = min(state.committed, end)
@@ -232,9 +234,8 @@ class Durability:
                 state.files.sync_directory(os.path.dirname(state.directory))
             self._write_checkpoint(rewriting=True)
         except OSError:
-            self._flushed, state.log_start, state.committed, state.epochs, state.compacted = before
+            self._flushed, state.log_start, state.committed, state.epochs, state.compacted, state.damaged_below = before
             raise
-        state.damaged_below = min(state.damaged_below, end)
 
     def note_rewrite(self) -> None:
         """Writes the next generation to the checkpoint before files are replaced, so that the next process has it even
@@ -267,7 +268,9 @@ class Durability:
         state = self._state
         with self.alone():
             if state.hole is not None and state.hole[1] <= state.log_end:  # else it has been cut off
-                state.damaged_below = max(state.damaged_below, state.hole[1])
+                start, end = state.hole
+                state.damaged_from = min(state.damaged_from, start) if state.damaged_below > state.log_start else start
+                state.damaged_below = max(state.damaged_below, end)
             state.hole = None
             self._note()
 

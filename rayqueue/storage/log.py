@@ -130,6 +130,12 @@ class Log:
         """The end of the last hole that nobody could fill, 0: none. Later starts do not miss those records again."""
         return self._state.damaged_below
 
+    @property
+    def lacks_records(self) -> bool:
+        """Whether there is a hole, new or accepted: of logs that end alike, one without should lead.
+        One that ends at the log's start counts: a log that has lost its first segments starts after them."""
+        return self.hole is not None or self.damaged_below >= max(1, self.log_start_offset)
+
     def forget_hole(self) -> None:
         """Clears `hole`: it has been cut off, or nobody can fill it. Raises: as `flush`."""
         self._durability.forget_hole()

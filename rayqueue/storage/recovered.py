@@ -21,7 +21,7 @@ class Recovered:
         compacted: below it the log has been compacted.
         repairs: what was put right, in words.
         is_short: see `Log.is_short`.
-        hole, damaged_below: see `Log.hole` and `Log.damaged_below`.
+        hole, damaged_below: see `Log.hole` and `Log.damaged_below`. damaged_from: none of that lies below it.
     """
 
     segments: list[Segment] = field(default_factory=list)
@@ -35,11 +35,12 @@ class Recovered:
     repairs: list[str] = field(default_factory=list)
     is_short: bool = False
     hole: tuple[int, int] | None = None
+    damaged_from: int = 0
     damaged_below: int = 0
 
     def note_gap(self, base: int, following: int) -> None:
         """The segment at `base` does not reach to the following one: a hole, unless that was accepted before."""
-        if following > self.damaged_below:
+        if base < self.damaged_from or following > self.damaged_below:
             self.note_hole(base, following)
 
     def note_hole(self, start: int, end: int) -> None:

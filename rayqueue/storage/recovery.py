@@ -91,7 +91,7 @@ class Recovery:
             result.log_start_offset = checkpoint.log_start_offset
             result.recovery_point = checkpoint.recovery_point
             result.generation = checkpoint.generation
-            result.damaged_below = checkpoint.damaged_below
+            result.damaged_from, result.damaged_below = checkpoint.damaged_from, checkpoint.damaged_below
             if checkpoint.hole is not None:
                 result.note_hole(*checkpoint.hole)
         bases = self._tidy(names)
@@ -368,6 +368,7 @@ class Recovery:
                     compacted=result.compacted,
                     is_short=result.is_short,
                     hole=result.hole,
+                    damaged_from=result.damaged_from,
                     damaged_below=result.damaged_below,
                 )
             )

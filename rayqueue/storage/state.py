@@ -70,7 +70,7 @@ class LogState:
         epochs: (leader epoch, its first offset), ascending.
         committed: what the owner of the log said is committed, for the next checkpoint; -1: not known.
         compacted: below it the log has been compacted. is_short: see `Log.is_short`.
-        hole, damaged_below: see `Log.hole` and `Log.damaged_below`.
+        hole, damaged_below: see `Log.hole` and `Log.damaged_below`. damaged_from: none of that lies below it.
         cleaning: stops compaction. Taken before any lock of `Durability`.
         appended_bytes: in this process; only grows.
         begun: segments begun or closed in this process; only grows.
@@ -91,7 +91,8 @@ class LogState:
         self.committed = recovered.committed
         self.compacted = recovered.compacted
         self.is_short = recovered.is_short
-        self.hole, self.damaged_below = recovered.hole, recovered.damaged_below
+        self.hole = recovered.hole
+        self.damaged_from, self.damaged_below = recovered.damaged_from, recovered.damaged_below
         self.cleaning = Cleaning()
         self._publishing = threading.Lock()  # held while `segments` becomes another tuple
         self.appended_bytes = 0

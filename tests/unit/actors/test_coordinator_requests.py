@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ WAIT_S = 10.0
 
 class Partition:
     topic_id, partition = b"t" * 16, 0
+    log = SimpleNamespace(lacks_records=True)
 
 
 class Coordinator:
@@ -116,3 +118,4 @@ def test_the_end_of_a_log_is_told_until_it_is_taken_also_while_this_process_coun
     coordinator.wait_for(3)
     proposals.stop()
     assert coordinator.asked == ["report_log_ends"] * 3 and coordinator.answers == []
+    assert coordinator.requests[-1].logs[0].has_hole

@@ -162,7 +162,7 @@ def test_a_first_segment_that_is_gone_is_missed_by_every_start_until_it_is_forgo
         log.accept_end()
     log.forget_hole()
     log = opened(tmp_path)
-    assert not log.is_short and log.hole is None
+    assert not log.is_short and log.hole is None and log.lacks_records
 
 
 def test_a_hole_that_nobody_could_fill_is_not_missed_again(tmp_path: Path) -> None:
@@ -178,3 +178,33 @@ def test_a_hole_that_nobody_could_fill_is_not_missed_again(tmp_path: Path) -> No
     assert (log.is_short, log.hole, log.damaged_below) == (False, None, int(third.stem))
     log.reset(0)
     assert log.damaged_below == 0
+
+
+def with_accepted_hole(tmp_path: Path) -> list[Path]:
+    """The segments of a log that has lost the fourth."""
+    log = opened(tmp_path)
+    fill(log, 60, count=3)
+    log.close()
+    segments = sorted((tmp_path / "partitions" / "p").glob("*.arrow"))
+    segments[3].unlink()
+    log = opened(tmp_path)
+    log.accept_end()
+    log.forget_hole()
+    log.close()
+    return segments
+
+
+def test_a_new_loss_before_an_accepted_hole_is_missed(tmp_path: Path) -> None:
+    segments = with_accepted_hole(tmp_path)
+    segments[1].unlink()
+    assert opened(tmp_path).hole == (0, int(segments[2].stem))
+
+
+@pytest.mark.parametrize(("how", "number"), [("truncate", 1), ("reset", 0), ("delete_before", 5)])
+def test_a_log_lacks_records_until_its_accepted_hole_is_gone(tmp_path: Path, how: str, number: int) -> None:
+    segments = with_accepted_hole(tmp_path)
+    log = opened(tmp_path)
+    assert log.lacks_records and log.hole is None
+    getattr(log, how)(int(segments[number].stem))
+    assert not log.lacks_records
+    assert not opened(tmp_path).lacks_records, "also after a kill"
