@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import socket
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -65,6 +67,17 @@ def kept_port(path: Path) -> int:
     return port if 0 < port < 65_536 else 0
 
 
+def _is_ours(host: str) -> bool:
+    """Whether this node has that address: Flight does not say why it cannot listen."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except OSError as error:
+        return not (isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL)
+    return True
+
+
 def bind_server(
     directory: Path,
     name: str,
@@ -80,7 +93,7 @@ def bind_server(
 
     Args:
         directory, name: the port is kept in `<directory>/ports/<name>`.
-        host: where it listens, for messages.
+        host: where it listens.
         make: makes a server that listens on a port, 0 for a free one; raises OSError or pyarrow.ArrowException when
             it cannot.
         stop: set: give up.
@@ -99,7 +112,7 @@ def bind_server(
             server = make(wanted)
             break
         except (OSError, pa.ArrowException) as error:
-            if not wanted:
+            if not wanted or not _is_ours(host):
                 raise StorageError(
                     f"cannot listen on {host}: {error}; set listen.host to an address of this node"
                 ) from error

@@ -121,6 +121,7 @@ class ProcessWatch:
         """A connection to the process that the metadata log names; None: it cannot be had."""
         actor = self._registered()
         if actor is None:
+            self._end_if_stopped()
             return None
         hello = Hello(PROTOCOL_VERSION, "call", "", actor.broker_id, actor.incarnation)
         try:
@@ -131,7 +132,7 @@ class ProcessWatch:
             return None
         except RayQueueError as error:
             log.debug("%s cannot be reached: %s", self._name, error)
-            self._misses.clear()
+            self._end_if_stopped()
             return None
         self._misses.clear()
         return exchange
@@ -150,6 +151,14 @@ class ProcessWatch:
             while exchange.receive_nowait() is not None:
                 pass  # answers that came late
             self._stopping.wait(PING_S)
+
+    def _end_if_stopped(self) -> None:
+        """Nobody listens. One that starts may take its time; one that was stopped on the way keeps the lock."""
+        holder = holder_of(self._lock)
+        if holder is not None and is_stopped(holder):
+            self._end_if_it_hangs(pings=1)
+        else:
+            self._misses.clear()
 
     def _end_if_it_hangs(self, pings: int) -> bool:
         """So many more pings are unanswered: ends the process if that is too many."""

@@ -184,4 +184,6 @@ class DataServer:
     def _serve_calls(self, exchange: ServerExchange) -> None:
         while (received := exchange.receive()) is not None:
             call = codec.decode(received[0], DataCall)
-            exchange.send(reply_to(call.action, call.body, self._actions, self.identity.role))
+            written = threading.Event()
+            exchange.send(reply_to(call.action, call.body, self._actions, self.identity.role), written=written.set)
+            written.wait()  # answers that nobody reads must not pile up

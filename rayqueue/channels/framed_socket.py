@@ -112,14 +112,16 @@ class FramedSocket:
             TimeoutError: it is not.
         """
         give_up = time.monotonic() + timeout_s
-        while (frame := self._parse()) is None:
-            left = give_up - time.monotonic()
-            if left <= 0:
-                raise TimeoutError("the peer says nothing, or not all of it")
-            self._sock.settimeout(left)
-            if not self._fill(0):
-                return None
-        self._sock.settimeout(None)
+        try:
+            while (frame := self._parse()) is None:
+                left = give_up - time.monotonic()
+                if left <= 0:
+                    raise TimeoutError("the peer says nothing, or not all of it")
+                self._sock.settimeout(left)
+                if not self._fill(0):
+                    return None
+        finally:
+            self._sock.settimeout(None)
         return frame
 
     def receive_nowait(self) -> Frame | None:

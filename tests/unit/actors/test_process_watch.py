@@ -198,3 +198,16 @@ def test_a_process_is_known_by_its_start(tmp_path: Path, processes: Callable[...
     other = processes(tmp_path / "other")
     lock.write_text((tmp_path / "other").read_text())
     assert other.process.poll() is None and holder_of(lock) is None, "it lives, but has not the lock"
+
+
+@pytest.mark.parametrize("registered", [None, GroupActorRecord(0, "its predecessor", HOST, 1)])
+def test_one_that_is_stopped_before_it_has_registered_is_ended(
+    tmp_path: Path, processes: Callable[..., Process], registered: GroupActorRecord | None
+) -> None:
+    process = processes(tmp_path / "lock")
+    watch = ProcessWatch("process", lambda: registered, lambda: None, tmp_path / "lock", None)
+    for _ in range(2 * process_watch.HANGS_AFTER):
+        assert watch._connect() is None
+    assert process.process.poll() is None, "one that runs may take its time"
+    process.process.send_signal(signal.SIGSTOP)
+    eventually(lambda: watch._connect() is None and process.process.poll() == -signal.SIGKILL, WAIT_S)

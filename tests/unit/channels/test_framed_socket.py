@@ -1,4 +1,4 @@
-"""Frames at the end of a process: what is said then gets out."""
+"""Frames after a timeout, and at the end of a process."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+
+import pytest
+
+from rayqueue.channels.framed_socket import FramedSocket
 
 WAIT_S = 60
 
@@ -31,3 +35,12 @@ def test_a_connection_is_not_closed_before_what_runs_at_the_end_of_the_process()
         there.close()
         here.settimeout(WAIT_S)
         assert here.recv(64) == b"the last word"
+
+
+def test_a_timeout_does_not_outlast_its_call() -> None:
+    here, there = socket.socketpair()
+    with here, there:
+        framed = FramedSocket(here, 1)
+        with pytest.raises(TimeoutError):
+            framed.receive_within(0.01)
+        assert framed.receive_nowait() is None
