@@ -19,7 +19,7 @@ from rayqueue.cli.options import examples
 @click.option("--flights", type=click.IntRange(min=1), help="Only the first so many flights.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object at the end, nothing else.")
 def demo(brokers: int, data_dir: str | None, keep: bool, flights: int | None, as_json: bool) -> None:
-    """Runs three brokers and five services on all flights of New York's airports in 2013, and checks the result.
+    """Runs three brokers and some services on all flights of New York's airports in 2013, and checks the result.
 
     Every record has three replicas, and in the middle the process of a leader is killed.
 
@@ -32,6 +32,5 @@ def demo(brokers: int, data_dir: str | None, keep: bool, flights: int | None, as
 
     terminal = output.stdout().isatty()
     console = Console(file=output.stdout(), width=None if terminal else 120, highlight=False)
-    status = run(brokers=brokers, data_dir=data_dir, keep=keep, as_json=as_json, flights=flights, console=console)
-    if status:
-        raise click.exceptions.Exit(status)
+    if not run(console, brokers=brokers, data_dir=data_dir, keep=keep, as_json=as_json, flights=flights):
+        raise click.exceptions.Exit(1)

@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM while the demo runs: they end it in order, and cannot disturb it while it puts things away."""
+"""Ctrl-C and SIGTERM cannot disturb the demo while it puts things away."""
 
 from __future__ import annotations
 
@@ -6,19 +6,6 @@ import contextlib
 import signal
 import threading
 from collections.abc import Iterator
-
-
-@contextlib.contextmanager
-def terminated_as_interrupt() -> Iterator[None]:
-    """SIGTERM raises KeyboardInterrupt, as Ctrl-C does."""
-    if threading.current_thread() is not threading.main_thread():  # only there can signals be handled
-        yield
-        return
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
 
 
 @contextlib.contextmanager

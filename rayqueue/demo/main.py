@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import tempfile
 import time
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ from rayqueue.demo import source as data
 from rayqueue.demo.board import HandOver
 from rayqueue.demo.failover import Failover, Killed, Victim
 from rayqueue.demo.flow import Flow
-from rayqueue.demo.interrupts import terminated_as_interrupt, undisturbed
+from rayqueue.demo.interrupts import undisturbed
 from rayqueue.demo.processes import Services
 from rayqueue.demo.progress import step, watch
 from rayqueue.demo.report import Outcome, show, to_dict
@@ -39,11 +40,9 @@ from rayqueue.demo.verify import (
     prepare,
     read_back,
 )
-from rayqueue.errors import RayQueueError
 
 READY_S = 60.0
 STALL_S = 30.0
-WIDTH_PLAIN = 110
 PACE_S = 3.0  # the flights take as long at least; a leader is killed meanwhile
 
 # On one small machine an actor for each broker's partitions is enough; a process costs half a second to start.
@@ -51,40 +50,33 @@ CLUSTER_CONFIG = {"num.replica.actors": 1}
 
 
 def run(
+    console: Console,
     brokers: int = 3,
     data_dir: str | os.PathLike[str] | None = None,
     keep: bool = False,
     as_json: bool = False,
     flights: int | None = None,
-    console: Console | None = None,
-) -> int:
+) -> bool:
     """Runs the demo.
 
     Args:
+        console: where to print.
         brokers: brokers of its cluster.
         data_dir: where it makes a directory of its own for the data; None: the system's directory for such things.
         keep: leave the data there at the end.
         as_json: print one JSON object at the end, nothing else.
         flights: send the first so many flights only, and the weather up to then; None: all 336,776.
-        console: where to print; None: standard output.
 
     Returns:
-        The exit status: 0, or 1 when a check failed or something went wrong (which is printed), 130 after Ctrl-C.
+        Whether all checks have passed.
+
+    Raises:
+        RayQueueError: the cluster or a service has failed. Then too, as after Ctrl-C, all of them have ended.
     """
-    out = console or Console(width=None if os.isatty(1) else WIDTH_PLAIN, highlight=False)
-    quiet = Console(quiet=True) if as_json else out
-    try:
-        with terminated_as_interrupt():
-            outcome = _run(brokers, data_dir, keep, flights, quiet)
-    except KeyboardInterrupt:
-        quiet.print("Stopped; the services and the cluster have ended.")
-        return 130
-    except RayQueueError as error:
-        Console(stderr=True).print(f"The demo failed: {error}", style="red", markup=False, highlight=False)
-        return 1
+    outcome = _run(brokers, data_dir, keep, flights, Console(quiet=True) if as_json else console)
     if as_json:
-        out.print_json(data=to_dict(outcome))
-    return 0 if outcome.ok else 1
+        console.print_json(data=to_dict(outcome))
+    return outcome.ok
 
 
 def _run(brokers: int, data_dir: Any, keep: bool, flights: int | None, out: Console) -> Outcome:
@@ -125,9 +117,11 @@ def _directory(parent: Any, keep: bool) -> Iterator[Path]:
 def _cluster(brokers: int, directory: Path, out: Console) -> Iterator[Any]:
     """A cluster of its own, shut down at the end."""
     name = f"demo-{os.getpid()}"
+    on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         with step(out, f"Starting a cluster of {brokers} brokers on Ray"):
             cluster = rayqueue.start(name=name, brokers=brokers, data_dir=str(directory), config=CLUSTER_CONFIG)
+        signal.signal(signal.SIGTERM, on_sigterm)  # Ray has set a handler of its own
         yield cluster
     finally:
         with undisturbed():  # also after a start that failed half-way

@@ -197,7 +197,8 @@ class Services:
 
     def _unfinished(self, counts: dict[str, Any]) -> str:
         names = sorted(set(self._processes) - self._done)
-        return ", ".join(f"{name} (consumed {counts[name][1]}, produced {counts[name][2]})" for name in names)
+        told = {name: f"consumed {consumed}, produced {produced}" for name, (_, consumed, produced) in counts.items()}
+        return ", ".join(f"{name} ({told.get(name, 'not begun')})" for name in names)
 
     def _next(self, timeout_s: float) -> tuple[str, Event]:
         while True:

@@ -108,11 +108,12 @@ def test_all_flights(start) -> None:
     demo.assert_nothing_left()
 
 
-def test_ctrl_c_ends_everything(start) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_ends_everything(start, number) -> None:
     demo = start("--brokers", "1")
     demo.wait_for("kill -9")
-    demo.process.send_signal(signal.SIGINT)
+    demo.process.send_signal(number)
     _, errors = demo.process.communicate(timeout=60)
-    assert demo.process.returncode == 130, errors
+    assert demo.process.returncode == 128 + number, errors
     assert "Traceback" not in errors
     demo.assert_nothing_left()

@@ -67,20 +67,20 @@ def clusters(monkeypatch: pytest.MonkeyPatch) -> Clusters:
     return found
 
 
-def _run(tmp_path: Path, **options: Any) -> tuple[int, str]:
+def _run(tmp_path: Path, **options: Any) -> tuple[bool, str]:
     out = io.StringIO()
     console = Console(file=out, width=110, highlight=False)
     return main.run(data_dir=tmp_path, flights=2000, console=console, **options), out.getvalue()
 
 
 @pytest.mark.slow
-def test_a_failed_check_is_the_exit_status_and_the_data_is_kept_when_asked(
+def test_a_failed_check_is_the_result_and_the_data_is_kept_when_asked(
     tmp_path: Path, clusters: Clusters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = verify.read_back
     monkeypatch.setattr(main, "read_back", lambda *given: read(*given).slice(1))
-    status, text = _run(tmp_path, as_json=True, keep=True)
-    assert status == 1
+    passed, text = _run(tmp_path, as_json=True, keep=True)
+    assert not passed
     result = json.loads(text)
     assert result["checks"][0] == {"text": "2,000 flights in, 1,999 read back", "ok": False}
     assert [check["ok"] for check in result["checks"] if "the same in each of 3 replicas" in check["text"]] == [True]
@@ -90,13 +90,12 @@ def test_a_failed_check_is_the_exit_status_and_the_data_is_kept_when_asked(
 
 
 def test_a_cluster_that_does_not_start_is_an_error_with_its_reason(
-    tmp_path: Path, clusters: Clusters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, clusters: Clusters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(**given: Any) -> None:
         raise rayqueue.errors.StorageError("the disk is full: make room")
 
     monkeypatch.setitem(vars(rayqueue), "start", fail)
-    status, _ = _run(tmp_path)
-    assert status == 1
-    assert "the disk is full: make room" in capsys.readouterr().err
+    with pytest.raises(rayqueue.errors.StorageError, match="the disk is full: make room"):
+        _run(tmp_path)
     assert list(tmp_path.iterdir()) == []
