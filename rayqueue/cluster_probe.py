@@ -61,22 +61,22 @@ def probe_ray() -> RayProbe:
         reason = next(iter(str(error).splitlines()), "")
         return RayProbe(ray.__version__, f"{type(error).__name__}: {reason}")
     alive = [node for node in nodes if node["Alive"]]
-    probes = [(node, _start_probe(ray, node)) for node in alive]
-    return RayProbe(ray.__version__, "", len(nodes) - len(alive), [_outcome(ray, *probe) for probe in probes])
+    return RayProbe(ray.__version__, "", len(nodes) - len(alive), _probe_nodes(ray, alive))
 
 
-def _start_probe(ray: Any, node: dict[str, Any]) -> Any:
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+def _probe_nodes(ray: Any, alive: list[dict[str, Any]]) -> list[NodeProbe]:
+    """Asks all at once. They look where this process has found rayqueue, too, as `start` has them do."""
+    from rayqueue.actors.deployment.nodes import answered, default_python_path, run_on
 
-    strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-    task = ray.remote(num_cpus=0, max_retries=0)(_probe_function())
-    return task.options(scheduling_strategy=strategy).remote()
+    asked = {node["NodeID"]: run_on(node["NodeID"], default_python_path(), _probe_function()) for node in alive}
+    answered(asked, PROBE_TIMEOUT_S)
+    return [_outcome(ray, node, asked[node["NodeID"]]) for node in alive]
 
 
 def _outcome(ray: Any, node: dict[str, Any], started: Any) -> NodeProbe:
     where = f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})"
     try:
-        version, python, problem = ray.get(started, timeout=PROBE_TIMEOUT_S)
+        version, python, problem = ray.get(started, timeout=0)
     except Exception as error:  # whatever Ray raises is the finding
         return NodeProbe(where, None, "", type(error).__name__, False)
     return NodeProbe(where, version, python, problem, True)
@@ -88,7 +88,7 @@ def _probe_function() -> Callable[[], tuple[str | None, str, str]]:
         import platform
 
         try:
-            import rayqueue
+            import rayqueue.actors.deployment.handles  # and with it all that the actors need
         except Exception as error:  # the finding
             return None, platform.python_version(), f"{type(error).__name__}: {error}"
         return rayqueue.__version__, platform.python_version(), ""

@@ -26,7 +26,7 @@ from rayqueue.actors.deployment.nodes import (
 from rayqueue.actors.deployment.placer import addresses, is_loopback
 from rayqueue.actors.names import broker_name, coordinator_number, is_coordinator, is_group_coordinator, is_replica
 from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, Logging, ProcessReport
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -160,7 +160,7 @@ def _prepare(
 ) -> tuple[list[CoordinatorOptions], list[NodeReport]]:
     """The options of the coordinators that there should be at first, and all nodes: one for each copy of the metadata
     that lies on a disk; of a new cluster, the one that founds it."""
-    chosen = data_dir or os.environ.get("RAYQUEUE_DATA_DIR") or f"~/.rayqueue/{name}"
+    chosen = data_dir or default_data_dir(name, os.environ)
     chosen = _asked(chosen)
     reports, python_path = _look_at_nodes(chosen)
     check_versions(reports)

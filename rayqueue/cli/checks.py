@@ -47,11 +47,6 @@ class Check:
         return asdict(self)
 
 
-def default_data_dir(name: str) -> Path:
-    """Where a cluster's data lies when nobody says (see `rayqueue.start`)."""
-    return Path(os.environ.get("RAYQUEUE_DATA_DIR") or Path.home() / ".rayqueue" / name)
-
-
 def check_machine(data_dir: Path | None, cluster_up: bool) -> Iterator[Check]:
     """All checks of this machine.
 
@@ -193,8 +188,9 @@ def check_locks(path: Path, cluster_up: bool) -> Check:
     return Check(
         "locks",
         FAIL,
-        f"the cluster is not up, yet {path} is in use by {holders}",
-        "another cluster uses this directory, or a process was left behind: end it, or choose another --data-dir",
+        f"the cluster did not answer, yet {path} is in use by {holders}",
+        "mend what failed above first: these may be its own processes. If it does not run, another cluster uses this "
+        "directory (choose another --data-dir), or they were left behind",
     )
 
 

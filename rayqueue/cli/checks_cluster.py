@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from rayqueue.cli.checks import FAIL, OK, WARN, Check
 from rayqueue.cli.options import Connection
 from rayqueue.cli.output import count_text
-from rayqueue.errors import AuthenticationError, ClusterNotRunning, RayQueueError
+from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
 
 if TYPE_CHECKING:
     from rayqueue.client.admin.descriptions import ClusterDescription, TopicDescription
@@ -23,9 +23,12 @@ def check_cluster(connection: Connection) -> Iterator[Check]:
     """The cluster answers, its token fits, its brokers live, its partitions are led."""
     from rayqueue.admin import AdminClient
 
-    with AdminClient(
-        {**connection.settings(), "client.id": "rayqueue-doctor", "request.timeout.ms": TIMEOUT_MS}
-    ) as admin:
+    try:
+        admin = AdminClient({**connection.settings(), "client.id": "rayqueue-doctor", "request.timeout.ms": TIMEOUT_MS})
+    except ConfigError as error:
+        yield Check("settings", FAIL, str(error), "correct the option, or the variable of the environment")
+        return
+    with admin:
         try:
             cluster = admin.describe_cluster()
         except RayQueueError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +10,9 @@ from pathlib import Path
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.checks import FAIL, OK, WARN, Check, check_machine, default_data_dir
+from rayqueue.cli.checks import FAIL, OK, WARN, Check, check_machine
 from rayqueue.cli.options import Connection, connection_options, examples, json_option
+from rayqueue.config.broker import default_data_dir
 
 _COLORS = {OK: "green", WARN: "yellow", FAIL: "red"}
 
@@ -55,7 +57,8 @@ def _checks(connection: Connection, data_dir: Path | None) -> Iterator[Check]:
     cluster_up = False
     if ray_up:
         for check in check_cluster(connection):
-            cluster_up = cluster_up or (check.name == "cluster" and check.result == OK)
+            # One that refuses our token is up, too.
+            cluster_up |= check.name == "token" or (check.name == "cluster" and check.result == OK)
             yield check
     yield from check_machine(data_dir or _data_dir(connection, cluster_up), cluster_up)
 
@@ -65,7 +68,7 @@ def _data_dir(connection: Connection, cluster_up: bool) -> Path | None:
     if not connection.through_ray:
         return None
     if not cluster_up:
-        return default_data_dir(connection.cluster)
+        return Path(default_data_dir(connection.cluster, os.environ))
     from rayqueue.cluster import connect
 
     return Path(connect(connection.cluster).data_dir)

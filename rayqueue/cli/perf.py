@@ -88,6 +88,8 @@ def produce(
 
     _make_topic(connection, topic, partitions, replication_factor)
     settings = {**client_keywords(connection), "acks": acks, "linger_ms": linger, "compression_type": compression}
+    if compression != "none":
+        click.echo("The same random values are sent again and again: they may compress better than yours.", err=True)
     if api == "rows":
         summary = perf_produce.produce_rows(settings, topic, records, size, _report(as_json), rate)
     else:
@@ -108,6 +110,7 @@ def consume(topic: str, records: int | None, api: str, no_mapping: bool, as_json
     from rayqueue.cli.consume import client_keywords
     from rayqueue.perf.consume import ArrowOut, RowsOut
 
+    _check_plain(connection, topic)
     settings = {**client_keywords(connection), "mapped_reads": not no_mapping, "stop_at": "latest"}
     with ArrowOut(settings, topic) if api == "arrow" else RowsOut(settings, topic) as load:
         consumer = load.client
@@ -164,8 +167,13 @@ def _make_topic(connection: Connection, topic: str, partitions: int, replication
         try:
             admin.create_topic(topic, partitions, replication_factor)
         except TopicAlreadyExists:
-            if admin.describe_topic(topic).schema is not None:
-                raise ConfigError(f"topic {topic!r} has columns: measure with a plain one, --topic OTHER") from None
+            _check_plain(connection, topic)
+
+
+def _check_plain(connection: Connection, topic: str) -> None:
+    with connection.admin() as admin:
+        if admin.describe_topic(topic).schema is not None:
+            raise ConfigError(f"topic {topic!r} has columns: measure with a plain one, --topic OTHER")
 
 
 def _report(as_json: bool) -> Callable[[str], None]:

@@ -19,6 +19,7 @@ from rayqueue.backoff import doubled
 from rayqueue.channels.addresses import parse_addresses
 from rayqueue.channels.data_channel import DataChannel
 from rayqueue.channels.flight_channel import Channel, check_fork
+from rayqueue.config import settings
 from rayqueue.config.clients import CommonConfig
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout, UnknownTopicOrPartition
@@ -52,7 +53,7 @@ class ClusterClient:
         self._channels: dict[tuple[str, int], Channel] = {}
         servers = config.bootstrap_servers
         self._bootstrap = None if servers == "auto" else parse_addresses(servers)
-        self._token = config.token or os.environ.get("RAYQUEUE_TOKEN") or None
+        self._token = config.token or settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
         self._latest: MetadataResponse | None = None
         self._newest = ("", -1)  # the cluster, and the highest index of its metadata that a broker has answered with
         self._topics: dict[str, tuple[float, TopicInfo]] = {}

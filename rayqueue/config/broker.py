@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-from rayqueue.config.settings import INT32_MAX, Setting, boolean, integer, optional, parse, table, text, to_text
+from rayqueue.config.settings import (
+    INT32_MAX,
+    Setting,
+    boolean,
+    checked_text,
+    integer,
+    optional,
+    parse,
+    table,
+    text,
+    token,
+)
 from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig
 from rayqueue.errors import ConfigError
 
@@ -37,7 +48,7 @@ BROKER_SETTINGS = table(
     ),
     Setting("advertised.host", None, optional(text), "the host clients are told; None: the one listened on"),
     Setting("port", 0, integer(0, 65_535), "port of the first broker, others follow; 0: chosen once, then kept"),
-    Setting("token", None, optional(text), "the token clients need; None: made at start where one is needed"),
+    Setting("token", None, optional(token), "the token clients need; None: made at start where one is needed"),
     Setting("socket.request.max.bytes", 100 * 1024 * 1024, integer(1024), "largest produce request taken"),
     Setting("max.in.flight.requests", 64, integer(1, 4096), "produce requests a stream may have unanswered"),
     Setting(
@@ -108,7 +119,7 @@ class BrokerConfig:
     listen_host: str | None
     advertised_host: str | None
     port: int
-    token: str | None
+    token: str | None = field(repr=False)
     socket_request_max_bytes: int
     max_in_flight_requests: int
     queued_max_bytes: int
@@ -142,7 +153,7 @@ class BrokerConfig:
         broker = {k: v for k, v in mapping.items() if k not in topic}
         TopicConfig.parse(topic)
         values = parse(BROKER_SETTINGS, broker, "broker")
-        defaults = {k.replace("_", "."): to_text(v) for k, v in topic.items()}
+        defaults = {k.replace("_", "."): checked_text(TOPIC_SETTINGS, k, v, "topic") for k, v in topic.items()}
         return cls(**{s.attribute: values[s.name] for s in BROKER_SETTINGS.values()}, topic_defaults=defaults)
 
     def differing(self, other: BrokerConfig) -> list[str]:
@@ -150,6 +161,11 @@ class BrokerConfig:
         names = [s.name for s in BROKER_SETTINGS.values() if getattr(self, s.attribute) != getattr(other, s.attribute)]
         mine, others = self.topic_defaults, other.topic_defaults
         return names + [name for name in sorted({*mine, *others}) if mine.get(name) != others.get(name)]
+
+
+def default_data_dir(cluster: str, environment: Mapping[str, str]) -> str:
+    """Where a cluster's data lies when nobody says; a `~` is each node's own."""
+    return environment.get("RAYQUEUE_DATA_DIR") or f"~/.rayqueue/{cluster}"
 
 
 def _mapping(given: Any) -> Mapping[str, Any]:

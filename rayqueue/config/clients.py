@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
@@ -22,6 +22,7 @@ from rayqueue.config.settings import (
     parse,
     table,
     text,
+    token,
 )
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.errors import ConfigError
@@ -53,7 +54,7 @@ _COMMON = (
         "host:port,... or a list of these; auto: the cluster's, found through Ray",
     ),
     Setting("cluster", "default", _cluster_name, "name of the cluster that auto looks for"),
-    Setting("token", None, optional(text), "the cluster's token; None: RAYQUEUE_TOKEN, or Ray's"),
+    Setting("token", None, optional(token), "the cluster's token; None: RAYQUEUE_TOKEN, or Ray's"),
     Setting("client.id", "rayqueue", text, "a name for the brokers' logs"),
     Setting("request.timeout.ms", 10_000, integer(1, INT32_MAX), "how long one request may take"),
     Setting("retry.backoff.ms", 20, integer(1, INT32_MAX), "first wait before a request is tried again"),
@@ -213,7 +214,7 @@ class CommonConfig:
 
     bootstrap_servers: str
     cluster: str
-    token: str | None
+    token: str | None = field(repr=False)
     client_id: str
     request_timeout_ms: int
     retry_backoff_ms: int

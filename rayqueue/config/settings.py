@@ -61,7 +61,7 @@ def integer(low: int, high: int = INT64_MAX) -> Callable[[Any], int]:
         except (TypeError, ValueError):
             raise ValueError(wanted) from None
         if not low <= number <= high:
-            raise ValueError(wanted)
+            raise ValueError(wanted if number < low else f"a whole number from {low} to {high}")
         return number
 
     return check
@@ -77,7 +77,7 @@ def number(low: float, high: float) -> Callable[[Any], float]:
         except (TypeError, ValueError):
             raise ValueError(wanted) from None
         if isinstance(value, bool) or not low <= result <= high:
-            raise ValueError(wanted)
+            raise ValueError(f"a number from {low} to {high}" if result > high else wanted)
         return result
 
     return check
@@ -111,6 +111,17 @@ def text(value: Any) -> str:
         value.encode()
     except UnicodeEncodeError:
         raise ValueError("text in Unicode") from None
+    return value
+
+
+def token(value: Any) -> str:
+    """Text that gRPC takes for a header.
+
+    Raises:
+        ConfigError: it is none. Unlike the errors of other settings, this one does not show the value.
+    """
+    if not (isinstance(value, str) and value.isascii() and value.isprintable()):
+        raise ConfigError("token (or RAYQUEUE_TOKEN) must be text of printable ASCII, without a line break")
     return value
 
 
@@ -176,12 +187,19 @@ def parse(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any
         setting = resolve(settings, key, what)
         try:
             values[setting.name] = setting.check(value)
+        except ConfigError:
+            raise
         except ValueError as error:
             from rayqueue.config.hints import without_unit
 
             told = without_unit(setting.name, value)
             raise ConfigError(f"{setting.name} must be {error}, not {value!r}{told}") from None
     return values
+
+
+def checked_text(settings: Table, key: str, value: Any, what: str) -> str:
+    """A setting's value in its one spelling, however it was given ("True", 6e4). Args, Raises: as `parse`."""
+    return to_text(parse(settings, {key: value}, what)[resolve(settings, key, what).name])
 
 
 def to_text(value: Any) -> str:

@@ -22,7 +22,7 @@ JOIN_WAIT_S = 0.1
 
 
 class _Reader(Load[Consumer]):
-    """One consumer of a whole topic, which it reads from the beginning, as often as it is asked to.
+    """One consumer of a whole plain topic, which it reads from the beginning, as often as it is asked to.
 
     Args:
         group: it joins this group, and is given its partitions before anything is measured; None: it stands alone.
@@ -149,7 +149,7 @@ class ArrowOut(_Reader):
     """
 
     def run(self, records: int | None = None, progress: Progress | None = None, to_end: bool = False) -> dict[str, Any]:
-        """As `RowsOut.run`. Of a typed topic, whose columns have no common sum, it is the bytes that are summed up."""
+        """As `RowsOut.run`."""
         wanted = math.inf if records is None else records
         seen = size = total = 0
         began = time.perf_counter()
@@ -157,9 +157,8 @@ class ArrowOut(_Reader):
         for table in self.client.iter_batches(stop_at="latest") if to_end else self._endless(wanted):
             if seen + table.num_rows > wanted:
                 table = table.slice(0, int(wanted - seen))
-            plain = "value" in table.column_names
-            more = _value_bytes(table)
-            total += touch(table["value"]) if plain else more
+            more = value_bytes(table["value"])
+            total += touch(table["value"])
             seen, size = seen + table.num_rows, size + more
             if progress is not None:
                 progress(table.num_rows, more)
@@ -179,8 +178,3 @@ class ArrowOut(_Reader):
                 yield table
             else:
                 silence.goes_on(seen, records)
-
-
-def _value_bytes(table: pa.Table) -> int:
-    """Bytes of the values; of a typed topic, of all its columns."""
-    return value_bytes(table["value"]) if "value" in table.column_names else int(table.nbytes)

@@ -1,4 +1,4 @@
-"""Payloads that do not compress, and readers that touch every byte of them."""
+"""Payloads of random bytes, and readers that touch every byte of them."""
 
 from __future__ import annotations
 

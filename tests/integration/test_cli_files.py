@@ -4,6 +4,7 @@ import json
 import os
 import signal
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
@@ -159,6 +160,20 @@ def test_perf_end_to_end(run):
 
 def test_perf_consume_of_an_empty_topic_says_what_to_do(run, topic):
     assert "rayqueue perf produce" in run("perf", "consume", "--topic", topic, status=1).stderr
+
+
+def test_perf_refuses_to_read_a_typed_topic(run, cluster):
+    with AdminClient(cluster.bootstrap_servers) as admin:
+        admin.create_topic("perf-typed", schema=pa.schema([("value", pa.float64())]))
+    assert "has columns" in run("perf", "consume", "--topic", "perf-typed", status=1).stderr
+
+
+def test_doctor_goes_on_after_a_malformed_token(run):
+    found = json.loads(run("doctor", "--token", "abc\n", "--json", status=1).stdout)
+    assert [(check["name"], check["result"]) for check in found["checks"][:2]] == [
+        ("settings", "fail"),
+        ("Python", "ok"),
+    ]
 
 
 def test_doctor_on_a_sound_cluster(run, cluster):

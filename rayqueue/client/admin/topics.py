@@ -21,7 +21,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
 )
 from rayqueue.client.arguments import whole
-from rayqueue.config.settings import to_text
+from rayqueue.config.settings import checked_text, to_text
 from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
 from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFactor, InvalidTopic, SchemaMismatch
 from rayqueue.protocol.messages.logs import LogDescription
@@ -117,7 +117,7 @@ def config_texts(config: Mapping[str, Any]) -> dict[str, str]:
             raise ConfigError(f"{name} is None: leave it out to get the default")
         if name in texts:
             raise ConfigError(f"{name} is given twice")
-        texts[name] = to_text(value)
+        texts[name] = checked_text(TOPIC_SETTINGS, name, value, "topic")
     return texts
 
 

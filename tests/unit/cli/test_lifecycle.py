@@ -58,6 +58,13 @@ def test_doctor_asks_the_cluster_though_a_node_does_not_answer(lifecycle, monkey
     assert "cluster" in found and found["machine"] == "up: True"
 
 
+def test_doctor_takes_a_cluster_that_refuses_its_token_to_be_up(monkeypatch):
+    monkeypatch.setattr(checks_cluster, "check_cluster", lambda _: [Check("token", FAIL, "")])
+    monkeypatch.setattr(doctor, "check_machine", lambda _, cluster_up: [Check("machine", OK, f"up: {cluster_up}")])
+    *_, machine = doctor._checks(SimpleNamespace(settings=dict, through_ray=False), None)
+    assert machine.found == "up: True"
+
+
 def described(leader=0, isr=(0, 1), alive=True, error="", unclean_epoch=-1):
     brokers = [BrokerDescription(0, "10.0.0.1", 9500, "n0", alive, 1, 1)]
     cluster = ClusterDescription("c1", brokers, "10.0.0.1:9400", 3, 17, 1, 1, [], [])

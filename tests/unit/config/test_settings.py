@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
+from rayqueue.client.admin.topics import config_texts
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import ADMIN_SETTINGS, CONSUMER_SETTINGS, PRODUCER_SETTINGS, ConsumerConfig, ProducerConfig
 from rayqueue.config.keywords import AdminKeywords, ConsumerKeywords, ProducerKeywords
@@ -180,3 +181,22 @@ def test_dict_and_keywords_merge_but_do_not_contradict() -> None:
         merge({"linger.ms": 5}, {"linger_ms": 6})
     with pytest.raises(ConfigError, match="dict or keyword"):
         merge("linger.ms=5", {})  # type: ignore[arg-type]
+
+
+def test_a_topics_setting_is_kept_in_one_spelling() -> None:
+    given = {"unclean_leader_election_enable": "True", "retention.ms": 6e4}
+    kept = {"unclean.leader.election.enable": "true", "retention.ms": "60000"}
+    assert BrokerConfig.parse(given).topic_defaults == config_texts(given) == kept
+
+
+def test_a_number_that_is_too_large_is_told_its_bound() -> None:
+    with pytest.raises(ConfigError, match="to 2147483647"):
+        TopicConfig.parse({"segment.bytes": 2**31})
+
+
+@pytest.mark.parametrize("config", [BrokerConfig, ProducerConfig])
+def test_a_token_is_checked_and_never_shown(config: Any) -> None:
+    assert "secret" not in repr(config.parse({"token": "secret"}))
+    with pytest.raises(ConfigError, match="line break") as raised:
+        config.parse({"token": "secret\n"})
+    assert "secret" not in str(raised.value)
