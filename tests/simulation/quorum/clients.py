@@ -17,6 +17,7 @@ from tests.simulation.quorum.node import Answer, Node
 
 TIMEOUT_US = 1_500_000
 RETRY_US = 60_000
+DELAY_US_MAX = 500
 VOTERS_MAX = 5
 
 
@@ -52,7 +53,7 @@ class Requests:
             then(answer)
 
     def _delay_us(self) -> int:
-        return 50 + int(self._random.random() * 450)
+        return 50 + int(self._random.random() * (DELAY_US_MAX - 50))
 
     def target(self) -> Node:
         """A node that takes itself for active, rightly or not; any, when there is none."""
