@@ -35,11 +35,6 @@ def test_schedules(batch: int) -> None:
         assert len(result.faults) >= FAULTS
 
 
-def test_the_minority_that_is_lost_is_one_also_after_a_removal_that_was_under_way() -> None:
-    result = Simulation(7_700_109).run()
-    assert not result.problem, result.describe()
-
-
 @pytest.mark.slow
 def test_schedules_reach_everything() -> None:
     seen: Counter[type] = Counter()

@@ -17,7 +17,6 @@ from tests.simulation.quorum.node import Answer, Node
 
 TIMEOUT_US = 1_500_000
 RETRY_US = 60_000
-DELAY_US_MAX = 500
 VOTERS_MAX = 5
 
 
@@ -53,7 +52,7 @@ class Requests:
             then(answer)
 
     def _delay_us(self) -> int:
-        return 50 + int(self._random.random() * (DELAY_US_MAX - 50))
+        return 50 + int(self._random.random() * 450)
 
     def target(self) -> Node:
         """A node that takes itself for active, rightly or not; any, when there is none."""
@@ -149,10 +148,8 @@ class Administrator:
 
     PERIOD_US = 150_000
 
-    def __init__(
-        self, scheduler: Scheduler, random: Random, requests: Requests, nodes: dict[int, Node], trace: Trace
-    ) -> None:
-        self._scheduler, self._random, self._requests, self._nodes = scheduler, random, requests, nodes
+    def __init__(self, scheduler: Scheduler, random: Random, nodes: dict[int, Node], trace: Trace) -> None:
+        self._scheduler, self._random, self._nodes = scheduler, random, nodes
         self._trace = trace
         self.restless = True
         self.changes = 0
@@ -169,7 +166,9 @@ class Administrator:
             self.changes += 1
             action, voter = change
             self._trace.add("admin", f"asks {node.me} to {action.value}: {voter}")
-            self._requests.ask(node, lambda token: ev.ChangeMembership(token, action, voter), lambda answer: None)
+            # At once, as the active coordinator asks itself. On its way it would be a membership that faults do not
+            # reckon with: one of three is a minority, one of two is not.
+            node.process.post(ev.ChangeMembership(0, action, voter))
 
     def _wanted(self, node: Node) -> tuple[ev.Action, Voter] | None:
         status = node.machine.status()

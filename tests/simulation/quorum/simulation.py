@@ -19,7 +19,7 @@ from rayqueue.testing.simulation.network import Network
 from rayqueue.testing.simulation.scheduler import Scheduler
 from rayqueue.testing.simulation.trace import Trace
 from tests.simulation.quorum.checker import Checker
-from tests.simulation.quorum.clients import DELAY_US_MAX, Administrator, Client, Requests
+from tests.simulation.quorum.clients import Administrator, Client, Requests
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Answer, Node
 from tests.simulation.quorum.store import QuorumStore
@@ -87,7 +87,7 @@ class Simulation:
             Client(f"client {n}", scheduler, random, self.requests, self.checker, self.trace, think_us, *kind)
             for n, kind in enumerate(CLIENTS)
         ]
-        self.admin = Administrator(scheduler, random, self.requests, self.nodes, self.trace)
+        self.admin = Administrator(scheduler, random, self.nodes, self.trace)
         faults = Faults(scheduler, random, self.nodes, self.network, self.checker, self.stores).all()
         drawn = {name: faults[name] for name in kinds or faults}
         self.nemesis = Nemesis(scheduler, random, self.trace, drawn, 800_000, 2_500_000)
@@ -145,8 +145,7 @@ class Simulation:
         self.admin.restless = False
         for node in self.nodes.values():
             restart(node)
-        # A voter's removal that is on its way arrives first: one of three is a minority, one of two is not.
-        self.scheduler.run(self.scheduler.now_us + self.random.choice((DELAY_US_MAX, 400_000, 2_000_000)))
+        self.scheduler.run(self.scheduler.now_us + self.random.choice((0, 400_000, 2_000_000)))
         lost = self._minority()
         self.trace.add("loss", ", ".join(str(node.me) for node in lost))
         for node in lost:
