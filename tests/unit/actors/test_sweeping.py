@@ -78,7 +78,7 @@ def test_a_topic_that_is_deleted_while_a_replica_actor_is_away_leaves_no_files(
             cluster.stop_replica(0, slot)
             admin.delete_topic("t")
         logs, marks = tmp_path / "0" / "partitions", tmp_path / "0" / "begun"
-        (left,) = logs.iterdir()
+        (left,) = [path for path in logs.iterdir() if path.suffix != ".deleted"]  # a thread removes the other one
         assert (marks / left.name).exists()
         if not is_log_there:
             shutil.rmtree(left)
