@@ -88,7 +88,15 @@ class SerializationError(RayQueueError, TypeError):
 
 
 class CorruptRecord(RayQueueError):
-    """Bytes do not match their CRC32C, or are not an Arrow record batch."""
+    """Bytes do not match their CRC32C, or are not an Arrow record batch.
+
+    Attributes:
+        offset: the first of the stored batch that does not match its CRC32C; None: not known, or other damage.
+    """
+
+    def __init__(self, *args: object, offset: int | None = None) -> None:
+        super().__init__(*args)
+        self.offset = offset
 
 
 class OffsetOutOfRange(RayQueueError):

@@ -33,7 +33,8 @@ from rayqueue.actors.groups.places import Place
 from rayqueue.actors.groups.reading import Reading
 from rayqueue.backoff import doubled
 from rayqueue.channels.data_channel import DataChannel, Exchange
-from rayqueue.errors import ProtocolError, RayQueueError, from_wire
+from rayqueue.channels.repair import request_repair
+from rayqueue.errors import CorruptRecord, ProtocolError, RayQueueError, from_wire
 from rayqueue.groups.records import Owner, OwnerKey, decode_record, encode_record, owner_record
 from rayqueue.protocol import codec
 from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
@@ -156,7 +157,7 @@ class ShardLog:
         while not self._stopping.is_set():
             before, reason = reason, ""
             try:
-                self._own()
+                self._own_or_repair()
             except RayQueueError as error:
                 reason = str(error)
                 said = self._stopping.is_set() or reason == before
@@ -170,6 +171,15 @@ class ShardLog:
             except RayQueueError as error:
                 log.debug("%r: %s", self, error)  # the actor stops
             self._stopping.wait(doubled(RETRY_S, tries, RETRY_MAX_S))
+
+    def _own_or_repair(self) -> None:
+        """As `_own`; a damaged batch that ends it is repaired for the next attempt."""
+        try:
+            self._own()
+        except CorruptRecord as error:
+            if error.offset is not None:
+                request_repair(self._channel, self.place.topic_id, self.place.partition, error.offset)
+            raise
 
     def _own(self) -> None:
         """From taking over to the end of what was taken over, which is a RayQueueError."""

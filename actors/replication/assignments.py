@@ -5,20 +5,26 @@ Pure: the simulator's replicas go by the same rules.
 
 from __future__ import annotations
 
-from rayqueue.coordination.records import PartitionRecord, UncleanReplica
+from collections.abc import Iterator
+
+from rayqueue.coordination.records import PartitionRecord, ReplicaActorRecord, UncleanReplica
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import awaits_logs
 from rayqueue.replication import events as ev
 
 
-def assignment_of(state: ClusterState, record: PartitionRecord, me: int) -> ev.Assignment:
-    """What the metadata log says of a partition to its replica on broker `me`."""
-    incarnations: dict[int, str] = {}
+def actors_of(state: ClusterState, record: PartitionRecord) -> Iterator[ReplicaActorRecord]:
+    """The replica actors that host a partition, as far as they have registered."""
     for broker_id in record.replicas:
         slot = state.slot_of(record, broker_id)
         actor = None if slot is None else state.replica_actors.get((broker_id, slot))
         if actor is not None:
-            incarnations[broker_id] = actor.incarnation
+            yield actor
+
+
+def assignment_of(state: ClusterState, record: PartitionRecord, me: int) -> ev.Assignment:
+    """What the metadata log says of a partition to its replica on broker `me`."""
+    incarnations = {actor.broker_id: actor.incarnation for actor in actors_of(state, record)}
     is_asked = awaits_logs(record) and UncleanReplica(me) in record.unclean
     return ev.Assignment(
         record.leader,

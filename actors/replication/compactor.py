@@ -48,7 +48,7 @@ class Compactor:
             self._nice = True
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
         try:
-            return partition.log.compact(due, work)
+            return partition.repair().around(lambda: partition.log.compact(due, work))
         except RayQueueError as error:
             return error  # the log need not have failed
 

@@ -1,7 +1,7 @@
 """A partition replica inside a replica actor: its log, its machine, and the hands that perform the machine's effects.
 
-Once it is made, all its methods but `cut` run on the actor's loop. Other threads only read its attributes, and the
-properties of `replica`.
+Once it is made, all its methods but `cut` and `repair` run on the actor's loop. Other threads only read its
+attributes, and the properties of `replica`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rayqueue.actors.replication.batch_checks import BatchChecks
 from rayqueue.actors.replication.fed_followers import FedFollowers
 from rayqueue.actors.replication.fresh_batches import log_batch
 from rayqueue.actors.replication.partition_compaction import PartitionCompaction
+from rayqueue.actors.replication.read_repair import ReadRepair
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RayQueueError, StorageError
@@ -63,7 +64,7 @@ class HostedPartition:
         hands: the actor's.
 
     Attributes:
-        leader_process: the leader's process, to be followed; None: not known.
+        peers: the processes of the other replicas by broker id, as far as they are known.
         high_watermark, leading: as the machine has them; other threads may look.
     """
 
@@ -99,7 +100,7 @@ class HostedPartition:
         self.listeners: tuple[Listener, ...] = ()
         self.closed = False
         self.refusal = ""  # once it is closed: the name of the error for late callers
-        self.leader_process: Endpoint | None = None
+        self.peers: dict[int, Endpoint] = {}
         self._hands = hands
         self._followers = FedFollowers()
         self._pending: list[tuple[Any, BatchHeader]] = []
@@ -220,6 +221,10 @@ class HostedPartition:
         log.info("%r: its log, where it and the leader's part, was cut back: it goes from %d to %d", self, start, end)
         return ev.Truncated(start, end, LeaderEpochs(self.log.leader_epochs), self._producers(driver.wall_ms()))
 
+    def repair(self) -> ReadRepair:
+        """What repairs damaged batches from the other replicas. Never on the loop: it waits for them."""
+        return ReadRepair(self, self._hands.token)
+
     def cut_done(self, event: ev.Truncated | ev.CutFailed | ev.LogFailed, now_ms: int, wall_ms: int) -> None:
         """Takes the outcome of a cut."""
         self._cutting = False
@@ -302,9 +307,9 @@ class HostedPartition:
 
     # --- life --------------------------------------------------------------------------------------------------------
 
-    def assign(self, assignment: ev.Assignment, leader_process: Endpoint | None, now_ms: int, wall_ms: int) -> None:
+    def assign(self, assignment: ev.Assignment, peers: dict[int, Endpoint], now_ms: int, wall_ms: int) -> None:
         """Takes an assignment from the metadata log."""
-        self.leader_process = leader_process
+        self.peers = peers
         self.step(ev.Assign(assignment), now_ms, wall_ms)
         self.notify()
 

@@ -19,6 +19,7 @@ import pyarrow as pa
 from rayqueue.actors.replication.leader_file import read_batches, stretch
 from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.channels.locality import on_this_host
+from rayqueue.channels.repair import request_repair
 from rayqueue.errors import CorruptRecord, RayQueueError
 from rayqueue.protocol import codec, ipc
 from rayqueue.protocol.batch_header import BatchHeader
@@ -93,7 +94,8 @@ class LeaderLink:
         self._missed: dict[tuple[bytes, int], set[int]] = {}
         self._unreached = after is not None and after._exchange is None  # and logged
         self._hello = hello
-        self._token = token
+        self._channel = DataChannel(leader.host, leader.port, token, OPEN_TIMEOUT_S)
+        self._repairing: set[HostedPartition] = set()  # a thread waits for the leader to repair a batch of these
         self._submit = submit
         self._request = FollowRequest([], [], [], CREDIT_BYTES)  # the loop's: what it has said and not sent
         self._acks: dict[int, FollowAck] = {}  # of it, the last of each subscription
@@ -220,8 +222,7 @@ class LeaderLink:
         hello = Hello(
             PROTOCOL_VERSION, "follow", "", leader.broker_id, leader.incarnation, f"broker-{self._hello.broker_id}"
         )
-        channel = DataChannel(leader.host, leader.port, self._token, OPEN_TIMEOUT_S)
-        exchange = channel.exchange(hello, OPEN_TIMEOUT_S)
+        exchange = self._channel.exchange(hello, OPEN_TIMEOUT_S)
         self._hello.reads_files = self.reads_files and on_this_host(exchange.welcome)
         exchange.send(codec.encode(self._hello))
         with self._lock:
@@ -266,7 +267,19 @@ class LeaderLink:
         except RayQueueError as error:
             if part.subscription in self._following:  # else another one leads: this one may have cut its file
                 log.error("%r cannot take what %r sent: %s", partition, self, error)
+                if isinstance(error, CorruptRecord) and error.offset is not None and partition not in self._repairing:
+                    self._repairing.add(partition)
+                    threading.Thread(target=self._repair, args=(partition, error.offset), daemon=True).start()
             return ev.FeedRefused(part.leader_epoch, type(error).__name__)
+
+    def _repair(self, partition: HostedPartition, offset: int) -> None:
+        """Has the leader repair a batch. On a thread of its own: the other partitions go on meanwhile."""
+        try:
+            request_repair(self._channel, partition.topic_id, partition.partition, offset)
+        except RayQueueError as error:  # the partition asks to be fed again, and so comes here again
+            log.info("%r: %s", partition, error)
+        finally:
+            self._repairing.discard(partition)
 
 
 def _event(part: FollowPart, row: pa.Buffer | None) -> ev.FollowerEvent:
@@ -311,7 +324,8 @@ def _batches(raw: bytes, row: pa.Buffer) -> tuple[list[BatchHeader], list[FedBat
         header = row.slice(at, header_length).to_pybytes()
         body = row.slice(at + header_length, length - header_length)
         if ipc.message_crc(header, body) != made.crc or ipc.read_header(header) != made:
-            raise CorruptRecord(f"the batch at offset {made.base_offset} does not match its CRC32C")
+            base = made.base_offset
+            raise CorruptRecord(f"the batch at offset {base} does not match its CRC32C", offset=base)
         headers.append(made)
         batches.append(FedBatch(header, body))
         at += length

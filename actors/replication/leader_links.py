@@ -37,8 +37,8 @@ class LeaderLinks:
     def follow(self, partition: HostedPartition, effect: ev.Follow) -> None:
         """Subscribes a partition at its leader, in place of any subscription before."""
         self.unfollow(partition)
-        leader = partition.leader_process
-        if self._closed or leader is None or leader.broker_id != effect.leader:
+        leader = partition.peers.get(effect.leader)
+        if self._closed or leader is None:
             # Its process is not known yet. The machine tries again after a while; the metadata log will say.
             partition.later(ev.FeedLost(effect.leader_epoch))
             return

@@ -107,7 +107,7 @@ def _offset(find: Find, query: OffsetQuery) -> OffsetAnswer:
         return OffsetAnswer(hosted.log.log_start_offset, -1)
     if query.timestamp == LATEST_TIMESTAMP:
         return OffsetAnswer(hosted.high_watermark, -1)
-    found = hosted.log.offset_for_timestamp(query.timestamp, hosted.high_watermark)
+    found = hosted.repair().around(lambda: hosted.log.offset_for_timestamp(query.timestamp, hosted.high_watermark))
     return OffsetAnswer(-1, -1) if found is None else OffsetAnswer(*found)
 
 
@@ -135,7 +135,7 @@ def _measured(find: Find, query: MeasureQuery, cuts: int) -> MeasureAnswer:
         marks = hosted.log.measure(start, end, cuts)
         return MeasureAnswer(marks.offsets, marks.records, marks.sizes, _widths(hosted, start))
 
-    return from_start(hosted.log, query.start, ask)
+    return hosted.repair().around(lambda: from_start(hosted.log, query.start, ask))
 
 
 def _widths(hosted: HostedPartition, offset: int) -> list[float]:

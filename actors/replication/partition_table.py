@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import pyarrow as pa
 
 from rayqueue.actors.driver import boot_ms, wall_ms
-from rayqueue.actors.replication.assignments import assignment_of, is_counted_on, resignation
+from rayqueue.actors.replication.assignments import actors_of, assignment_of, is_counted_on, resignation
 from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.actors.replication.partition_directories import PartitionDirectories
 from rayqueue.actors.replication.partition_locks import Key, PartitionInUse, PartitionLocks
@@ -76,15 +76,13 @@ class _Told(NamedTuple):
     """What the metadata log says of a partition, for its machine and for its hands."""
 
     assignment: ev.Assignment
-    leader_process: Endpoint | None
+    peers: dict[int, Endpoint]
 
 
 def _told(state: ClusterState, record: PartitionRecord, me: int) -> _Told:
-    leader = state.leader_actor(record)
-    return _Told(
-        assignment_of(state, record, me),
-        None if leader is None else Endpoint(leader.broker_id, leader.host, leader.port, leader.incarnation),
-    )
+    others = (one for one in actors_of(state, record) if one.broker_id != me)
+    peers = {one.broker_id: Endpoint(one.broker_id, one.host, one.port, one.incarnation) for one in others}
+    return _Told(assignment_of(state, record, me), peers)
 
 
 class PartitionTable:
@@ -354,7 +352,7 @@ class PartitionTable:
             else:
                 self._hosted[key] = partition
                 self.failed.pop(key, None)
-                partition.assign(told.assignment, told.leader_process, boot_ms(), wall_ms())
+                partition.assign(told.assignment, told.peers, boot_ms(), wall_ms())
 
     @staticmethod
     def _update(hosted: HostedPartition, told: _Told, config: TopicConfig, wall_ms: int) -> None:
@@ -362,7 +360,7 @@ class PartitionTable:
         # advance the high watermark, as a replica that left the ISR still counts as eligible to lead.
         if hosted.config != config:
             hosted.configure(config)
-        hosted.assign(told.assignment, told.leader_process, boot_ms(), wall_ms)
+        hosted.assign(told.assignment, told.peers, boot_ms(), wall_ms)
 
     def _drop(self, key: Key, error: str, message: str, delete: bool) -> None:
         hosted = self._hosted.pop(key, None)

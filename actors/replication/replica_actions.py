@@ -8,6 +8,7 @@ from typing import Any
 from rayqueue.actors.replication.partition_queries import delete_records, describe_log, list_offsets, measure
 from rayqueue.actors.replication.partition_table import PartitionTable
 from rayqueue.actors.replication.producer_queries import describe_producers, find_written
+from rayqueue.actors.replication.read_repair import read_batch
 from rayqueue.actors.servers.calls import Action, typed
 from rayqueue.protocol.messages.hello import Empty
 from rayqueue.protocol.messages.logs import (
@@ -17,6 +18,8 @@ from rayqueue.protocol.messages.logs import (
     FindWrittenRequest,
     ListOffsetsRequest,
     MeasureRequest,
+    ReadBatchRequest,
+    RepairRequest,
 )
 
 
@@ -28,6 +31,11 @@ def replica_actions(table: PartitionTable, call: Callable[[Callable[[], Any]], A
         call: runs a function on the actor's loop and returns what it returns: for what only the loop may touch.
     """
     find = table.find
+
+    def repair(request: RepairRequest) -> Empty:
+        find(request.topic_id, request.partition).repair().at(request.offset)
+        return Empty()
+
     return {
         "list_offsets": typed(ListOffsetsRequest, lambda request: list_offsets(find, request)),
         "measure": typed(MeasureRequest, lambda request: measure(find, request)),
@@ -37,4 +45,6 @@ def replica_actions(table: PartitionTable, call: Callable[[Callable[[], Any]], A
             DescribeProducersRequest, lambda request: call(lambda: describe_producers(find, request))
         ),
         "find_written": typed(FindWrittenRequest, lambda request: find_written(find, request)),
+        "repair": typed(RepairRequest, repair),
+        "read_batch": typed(ReadBatchRequest, lambda one: read_batch(find(one.topic_id, one.partition), one)),
     }

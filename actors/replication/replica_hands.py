@@ -72,6 +72,7 @@ class ReplicaHands:
         compaction_memory: int,
         compaction_bytes_per_s: int,
     ) -> None:
+        self.token = token
         self._post = post
         self.deadlines: set[HostedPartition] = set()
         self._to_tell: dict[HostedPartition, int] = {}  # when each is due, the earliest first

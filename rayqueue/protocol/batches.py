@@ -41,7 +41,7 @@ def read_records(data: pa.Buffer, start: int, entry: Sequence[Any], check_crc: b
         raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
     message = data.slice(start, length).to_pybytes()
     if check_crc and not _matches(message[:header_length], message[header_length:], crc):
-        raise CorruptRecord(f"{_name(base, last)} does not match its CRC32C: the data was damaged")
+        raise _mismatch(base, last)
     try:
         records = read_batch(message, header_length, count)
     except CorruptRecord as error:
@@ -73,7 +73,7 @@ def check_crc(data: pa.Buffer, start: int, entry: Sequence[Any]) -> None:
     if message is None:
         raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
     if not _matches(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
-        raise CorruptRecord(f"{_name(base, last)} does not match its CRC32C: the data was damaged")
+        raise _mismatch(base, last)
 
 
 def _matches(header: bytes, body: pa.Buffer | bytes, crc: int) -> bool:
@@ -127,7 +127,7 @@ def decode(
         if check_crc:
             header = message.slice(0, header_lengths[i]).to_pybytes()
             if not _matches(header, message.slice(header_lengths[i]), crcs[i]):
-                raise CorruptRecord(f"{_named(entries[i])} does not match its CRC32C: the data was damaged")
+                raise _mismatch(int(entries[i]["base_offset"]), int(entries[i]["last_offset"]))
         try:
             if prefix is not None and attributes[i] & COMPRESSION_MASK:
                 batch = _read_some(prefix, message)
@@ -168,6 +168,10 @@ def _with_timestamp(batch: pa.RecordBatch, timestamp: int) -> pa.RecordBatch:
     values = np.full(batch.num_rows, timestamp, np.int64)
     column = pa.Array.from_buffers(TIMESTAMP_TYPE, batch.num_rows, [None, pa.py_buffer(values)])
     return batch.set_column(at, batch.schema.field(at), column)
+
+
+def _mismatch(base: int, last: int) -> CorruptRecord:
+    return CorruptRecord(f"{_name(base, last)} does not match its CRC32C: the data was damaged", offset=base)
 
 
 def _named(entry: np.void) -> str:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import OffsetOutOfRange, StorageError
 from rayqueue.protocol.index_entries import Entries
-from rayqueue.storage import retention, snapshots, truncation
+from rayqueue.storage import repair, retention, snapshots, truncation
 from rayqueue.storage.appender import LogBatch, append
 from rayqueue.storage.begun_mark import BegunMark
 from rayqueue.storage.compaction import plan as plans
@@ -223,6 +224,15 @@ class Log:
                 kernel dropped, so it is never tried again.
         """
         return self._durability.flush()
+
+    def restore(self, entry: np.void, message: bytes) -> None:
+        """Writes a copy of the batch of this index entry over it, durably, if it is still there. From any thread.
+
+        Raises:
+            CorruptRecord: the copy is not that batch, whole and sound; nothing was written.
+            StorageError: as `append`.
+        """
+        repair.restore(self._state, self._durability, entry, message)
 
     # --- reading ---------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from random import Random
 from typing import Any
 
+from tests.chaos import faults_files as files
 from tests.chaos import faults_links as links
 from tests.chaos import faults_nodes as nodes
 from tests.chaos import faults_processes as processes
@@ -46,6 +47,7 @@ FAULTS: dict[str, Fault] = {
     "lose-node-and-disk": nodes.lose_node_and_disk,
     "lose-ray": nodes.lose_ray,
     "fill-disk": nodes.fill_disk,
+    "flip-bits": files.flip_bits,
     "cut-leader-from-followers": links.cut_leader_from_followers,
     "cut-broker-from-coordinator": links.cut_broker_from_coordinator,
     "cut-clients-from-leader": links.cut_clients_from_leader,
@@ -54,7 +56,7 @@ FAULTS: dict[str, Fault] = {
 }
 
 # Not beside another fault: they wait for the cluster to be well in between, or take all that others act on.
-ALONE = {"rolling-restart", "lose-node", "lose-node-and-disk", "lose-ray"}
+ALONE = {"rolling-restart", "lose-node", "lose-node-and-disk", "lose-ray", "flip-bits"}
 
 
 @dataclass

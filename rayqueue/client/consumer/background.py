@@ -5,10 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from rayqueue.channels.locality import may_be_here
+from rayqueue.channels.repair import request_repair
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.consumer.core.effects import LookUp, Refresh
-from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame
-from rayqueue.errors import BrokerNotAvailable, RayQueueError
+from rayqueue.client.consumer.core.effects import LookUp, Refresh, Repair
+from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame, RepairEnded
+from rayqueue.errors import BrokerNotAvailable, RayQueueError, UnknownTopicOrPartition
 from rayqueue.protocol.messages.logs import ListOffsetsRequest, ListOffsetsResponse
 
 
@@ -36,6 +38,30 @@ def ask_offsets(client: ClusterClient, lookup: LookUp, inbox: Inbox, timeout_s: 
             inbox.put(OffsetsCame(lookup.number, error))
 
     in_background(run, "offsets", lambda error: inbox.put(OffsetsCame(lookup.number, error)))
+
+
+def ask_repair(client: ClusterClient, repair: Repair, inbox: Inbox) -> None:
+    """Has a batch repaired at every replica that the consumer may read it from; `RepairEnded` follows."""
+    cursor, offset = repair
+
+    def once(_: float) -> None:
+        topic = next((one for one in client.refresh([cursor.topic]).topics if one.topic_id == cursor.topic_id), None)
+        if topic is None:
+            raise UnknownTopicOrPartition(f"topic {cursor.topic!r} was deleted")
+        info = topic.partitions[cursor.partition]
+        if info.leader_endpoint is None:
+            raise BrokerNotAvailable(f"{cursor.topic}-{cursor.partition} has no leader")
+        for replica in (info.leader_endpoint, *(one for one in info.followers if may_be_here(one.host))):
+            request_repair(client.data_channel(replica.host, replica.port), cursor.topic_id, cursor.partition, offset)
+
+    def run() -> None:
+        try:
+            client.retry(once)
+            inbox.put(RepairEnded(repair, None))
+        except RayQueueError as error:
+            inbox.put(RepairEnded(repair, error))
+
+    in_background(run, "repair", lambda error: inbox.put(RepairEnded(repair, error)))
 
 
 def in_background(run: Callable[[], None], what: str, failed: Callable[[RayQueueError], None]) -> None:

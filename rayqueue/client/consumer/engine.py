@@ -10,10 +10,21 @@ from weakref import WeakMethod
 
 from rayqueue.channels.locality import may_be_here
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.consumer.background import ask_metadata, ask_offsets
+from rayqueue.client.consumer.background import ask_metadata, ask_offsets, ask_repair
 from rayqueue.client.consumer.chunk import LogChunk, Run
 from rayqueue.client.consumer.core.cursor import Cursor
-from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Limits, LookUp, Open, Refresh, Send, Warn
+from rayqueue.client.consumer.core.effects import (
+    Close,
+    DropMapping,
+    Effect,
+    Limits,
+    LookUp,
+    Open,
+    Refresh,
+    Repair,
+    Send,
+    Warn,
+)
 from rayqueue.client.consumer.core.fetcher import Fetcher
 from rayqueue.client.consumer.core.readiness import Readiness
 from rayqueue.client.consumer.fetch_link import FetchLink
@@ -26,6 +37,7 @@ from rayqueue.client.consumer.inbox import (
     OffsetsCame,
     Opened,
     Received,
+    RepairEnded,
     WakeUp,
 )
 from rayqueue.client.consumer.layout import TopicLayout
@@ -153,6 +165,9 @@ class Engine:
                     self.learn(answer, asked)
             case OffsetsCame(number, answer):
                 self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.answers)
+            case RepairEnded(repair, failure):
+                log.warning("%s came upon a damaged batch: %s", repair.cursor, failure or "it is read again")
+                self.machine.on_repair(*repair)
             case CommittedCame(number, committed):
                 handler = None if self.on_committed is None else self.on_committed()
                 if handler is not None:
@@ -174,6 +189,8 @@ class Engine:
                 ask_metadata(self.client, effect, self.inbox)
             case LookUp():
                 ask_offsets(self.client, effect, self.inbox, self._timeout_s)
+            case Repair():
+                ask_repair(self.client, effect, self.inbox)
             case DropMapping(cursor):
                 mapped = self._mapped.pop(cursor, None)
                 if mapped is not None:
@@ -228,7 +245,7 @@ class Engine:
             records: records will do, no Arrow is needed.
 
         Raises:
-            CorruptRecord: the next batch of the partition is damaged; it stays so until the user seeks.
+            CorruptRecord: the next batch of the partition is damaged beyond repair; so it is until the user seeks.
         """
         ring = self.machine.ring
         while (cursor := ring.next(accept)) is not None:
@@ -241,10 +258,14 @@ class Engine:
                 plain = records and layout.plain
                 run = chunk.run_at(cursor.position, layout.log_schema, stored(layout), max_bytes, plain)
             except CorruptRecord as error:
+                if cursor.damaged_at != cursor.position:
+                    self.machine.repair(cursor, cursor.position)
+                    continue
                 after = chunk.after_batch(cursor.position)
                 told = CorruptRecord(
                     f"{cursor.topic}-{cursor.partition} cannot be read at offset {cursor.position}: {error}. To go on "
-                    f"after it: consumer.seek(TopicPartition({cursor.topic!r}, {cursor.partition}, {after}))"
+                    f"after it: consumer.seek(TopicPartition({cursor.topic!r}, {cursor.partition}, {after}))",
+                    offset=error.offset,
                 )
                 self.machine.fail(cursor, told)
                 raise told from error

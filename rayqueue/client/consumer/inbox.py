@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from rayqueue.client.consumer.core.effects import Repair
 from rayqueue.client.wake_pipe import WakePipe
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.messages.fetch import FetchResponse
@@ -57,6 +58,13 @@ class OffsetsCame(NamedTuple):
     answer: ListOffsetsResponse | RayQueueError
 
 
+class RepairEnded(NamedTuple):
+    """The replicas have looked at a damaged batch. error: why it is not repaired; None: it is sound."""
+
+    asked: Repair
+    error: RayQueueError | None
+
+
 class CommittedCame(NamedTuple):
     """The committed offsets asked for under this number, or why they cannot be had."""
 
@@ -68,7 +76,7 @@ class WakeUp(NamedTuple):
     """There is something for the reader to look at: news of its group, a commit that is due, or a wish to stop."""
 
 
-Event = Opened | Closed | Received | MetadataCame | OffsetsCame | CommittedCame | WakeUp
+Event = Opened | Closed | Received | MetadataCame | OffsetsCame | RepairEnded | CommittedCame | WakeUp
 
 
 # A look at the streams is a system call or two; records that are in hand are given out in between.

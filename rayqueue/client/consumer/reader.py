@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
@@ -245,7 +246,7 @@ class Reader:
             raise error
         error = self._machine.error()
         if error is not None:
-            raise type(error)(*error.args)
+            raise copy.copy(error)  # without the traceback of the last time
 
     def _await(
         self, timeout_s: float | None, ready: Callable[[], bool], until: Callable[[], bool] | None = None

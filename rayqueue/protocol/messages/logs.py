@@ -141,6 +141,25 @@ class FindWrittenResponse(msgspec.Struct, array_like=True):
     answers: list[WrittenAnswer]
 
 
+class RepairRequest(msgspec.Struct, array_like=True):
+    """The batch that holds `offset` came damaged from this replica, leader or follower."""
+
+    topic_id: bytes
+    partition: int
+    offset: int
+
+
+class ReadBatchRequest(msgspec.Struct, array_like=True):
+    """Replica to replica: at most `length` bytes from `position` on of the batch at `offset`, if it has this CRC."""
+
+    topic_id: bytes
+    partition: int
+    offset: int
+    crc: int
+    position: int
+    length: int
+
+
 class LogDescription(msgspec.Struct, array_like=True):
     """A partition replica on its disk."""
 

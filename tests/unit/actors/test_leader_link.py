@@ -164,7 +164,7 @@ def test_a_leader_that_cannot_be_reached_is_logged_once(
     ended: queue.SimpleQueue[Any] = queue.SimpleQueue()
     links = LeaderLinks(FollowHello(1, 0, "1a"), None, ended.put)
     leader = Endpoint(2, "unreachable", 1, "2a")
-    partition = Mock(topic_id=b"t" * 16, partition=0, leader_process=leader)
+    partition = Mock(topic_id=b"t" * 16, partition=0, peers={2: leader})
     for _ in range(3):  # as the partition's machine tries again
         links.follow(partition, ev.Follow(2, 5, 0, -1))
         ended.get(timeout=TIMEOUT_S)

@@ -1,64 +1,77 @@
-"""An index that a reader makes again, beside a writer that cuts the log or closes it."""
+"""A damaged batch is replaced in place, and only by itself."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, StorageError
-from rayqueue.protocol.index_entries import ENTRY_SIZE
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 from rayqueue.storage.log import Log
-from tests.unit.storage.harness import EVERYTHING, FastFiles, config, expected, fill, names, values
+from rayqueue.storage.reader import LogSlice
+from rayqueue.storage.repair import damaged_entries
+from tests.unit.storage.harness import EVERYTHING, BrokenDisk, FastFiles, expected, fill, open_log, values
 
 
-def opened(directory: Path, settings: TopicConfig | None = None) -> Log:
-    return Log.open(FastFiles(), str(directory), DEFAULT_SCHEMA, settings or config(segment_bytes=4096))
+def read(log: Log, offset: int, max_bytes: int = 1) -> LogSlice:
+    found = log.read(offset, max_bytes, EVERYTHING)
+    assert found is not None
+    return found
 
 
-def damage_index(directory: Path, name: str) -> None:
-    """That of the batch at offset 20."""
-    path = directory / name
-    raw = bytearray(path.read_bytes())
-    raw[20 * ENTRY_SIZE + 8] ^= 1
-    path.write_bytes(raw)
+def second_batch(log: Log) -> tuple[np.void, bytes]:
+    fill(log, 20)
+    found = read(log, 1)
+    return found.entries.copy()[0], found.data.to_pybytes()
 
 
-def test_a_reader_that_repairs_an_index_finds_the_segment_cut_meanwhile(tmp_path: Path) -> None:
-    """It takes the segment, finds the index damaged, and before it has the lock the segment is cut: with the old
-    length it would read beyond the end of the new file (SIGBUS), and lay the old index over the new one."""
-    log = opened(tmp_path / "p", settings=config(segment_bytes=100_000))
-    fill(log, 150, size=1000)
-    segment = log._state.segments[0]
-    assert segment.closed
-    repair = log._durability.repair_index
-    repaired = []
-
-    def later(which: object) -> None:
-        log._durability.repair_index = repair  # type: ignore[method-assign]
-        log.truncate(4)
-        repaired.append(which)
-        repair(which)  # type: ignore[arg-type]
-
-    log._durability.repair_index = later  # type: ignore[method-assign,assignment]
-    damage_index(tmp_path / "p", names(tmp_path / "p", ".index")[0])
-    segment.release()
-    with pytest.raises(CorruptRecord, match="missing"):
-        log.read(20, 100, EVERYTHING)
-    assert repaired == [segment] and segment.removed
-    fill(log, 2, epoch=3)
-    assert values(log) == expected(0, 4, 1000) + expected(4, 6)
-    assert values(opened(tmp_path / "p")) == values(log)
+def test_whichever_byte_is_damaged_the_file_becomes_what_it_was(tmp_path: Path) -> None:
+    log = open_log(tmp_path, segment_bytes=4096)
+    entry, copy = second_batch(log)
+    path = min(tmp_path.glob("*.arrow"))
+    before, mapped = path.read_bytes(), read(log, 0, 4096)
+    for at in range(len(copy)):
+        FastFiles().overwrite(str(path), int(entry["position"]) + at, bytes([copy[at] ^ 0x20]))
+        os.utime(path, (1_000, 1_000))
+        assert damaged_entries(mapped) == [entry]
+        log.restore(entry, copy)
+        assert not damaged_entries(mapped) and path.read_bytes() == before
+        assert path.stat().st_mtime == 1_000, "a closed segment keeps its age"
 
 
-def test_a_reader_makes_no_index_for_a_log_that_is_closed(tmp_path: Path) -> None:
-    log = opened(tmp_path / "p")
-    fill(log, 10, count=3)
-    segment = log._state.segments[0]
-    log.close()
-    before = {path.name: path.read_bytes() for path in (tmp_path / "p").iterdir()}
-    with pytest.raises(StorageError, match="closed"):
-        log._durability.repair_index(segment)
-    assert {path.name: path.read_bytes() for path in (tmp_path / "p").iterdir()} == before
+def test_nothing_else_is_taken_for_a_copy(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    entry, copy = second_batch(log)
+    for other in (b"", copy[:-8], copy + bytes(8), copy[:-1] + b"!", read(log, 2).data.to_pybytes()):
+        with pytest.raises(CorruptRecord):
+            log.restore(entry, other)
+    assert values(log) == expected(0, 20)
+
+
+def test_a_copy_that_comes_after_a_cut_leaves_the_new_records_alone(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    entry, copy = second_batch(log)
+    log.truncate(1)
+    log.restore(entry, copy)
+    fill(log, 2, count=3)
+    log.restore(entry, copy)
+    assert values(log) == expected(0, 7)
+
+
+def test_a_copy_that_comes_after_retention_brings_nothing_back(tmp_path: Path) -> None:
+    log = open_log(tmp_path, segment_bytes=4096)
+    entry, copy = second_batch(log)
+    log.delete_before(19)
+    log.restore(entry, copy)
+    assert values(log) == expected(19, 20)
+
+
+def test_a_disk_that_fails_at_it_takes_the_log_offline(tmp_path: Path) -> None:
+    disk = BrokenDisk()
+    log = open_log(tmp_path, disk)
+    entry, copy = second_batch(log)
+    disk.fail_sync = True
+    with pytest.raises(StorageError, match="offline"):
+        log.restore(entry, copy)

@@ -66,6 +66,7 @@ class Cursor:
         departures: how often it has gone back from a follower to its leader.
         attempts: failed tries in a row.
         resolving: number of the look-up of the position that is under way, or None.
+        damaged_at: the position at which a repair was asked for, or None. repairing: its answer is waited for.
         queued: stands in the ring of cursors with something to hand out.
     """
 
@@ -77,6 +78,7 @@ class Cursor:
         "buffered",
         "charged",
         "consumed_epoch",
+        "damaged_at",
         "departures",
         "drops",
         "error",
@@ -92,6 +94,7 @@ class Cursor:
         "paused",
         "position",
         "queued",
+        "repairing",
         "reset",
         "reset_after_drain",
         "resolving",
@@ -131,6 +134,8 @@ class Cursor:
         self.departures = 0
         self.attempts = 0
         self.resolving: int | None = None
+        self.damaged_at: int | None = None
+        self.repairing = False
         self.queued = False
         self._freed_of_first = 0
 
@@ -160,7 +165,8 @@ class Cursor:
         self.drop_buffer()
         self.reset = None
         self.reset_after_drain = False
-        self.resolving = None
+        self.resolving = self.damaged_at = None
+        self.repairing = False
         self.error = None
         self.attempts = 0
 
@@ -236,7 +242,8 @@ class Cursor:
     @property
     def wants_data(self) -> bool:
         """Whether the leader should send, as far as user and position are concerned."""
-        return not self.paused and self.error is None and self.position is not None and not self.reset_after_drain
+        is_held = self.paused or self.repairing or self.reset_after_drain
+        return not is_held and self.error is None and self.position is not None
 
     def validate(self) -> None:
         """Raises AssertionError where an invariant does not hold."""

@@ -56,6 +56,13 @@ class LookUp(NamedTuple):
     queries: list[OffsetQuery]
 
 
+class Repair(NamedTuple):
+    """Have the batch at this offset repaired; the answer is `on_repair`."""
+
+    cursor: Cursor
+    offset: int
+
+
 class DropMapping(NamedTuple):
     """Forget the mapped segments of a cursor: they are no longer what it reads."""
 
@@ -68,4 +75,4 @@ class Warn(NamedTuple):
     text: str
 
 
-Effect = Open | Close | Send | Refresh | LookUp | DropMapping | Warn
+Effect = Open | Close | Send | Refresh | LookUp | Repair | DropMapping | Warn

@@ -172,6 +172,15 @@ class Fetcher:
         """The mapped segments cannot be read: go on over the stream."""
         self._sources.unmap(cursor)
 
+    def repair(self, cursor: Cursor, offset: int) -> None:
+        """The batch at the cursor's position is damaged."""
+        self._sources.repair(cursor, offset)
+
+    def on_repair(self, cursor: Cursor, offset: int) -> None:
+        """A repair is over, done or not: reading the batch again will tell."""
+        cursor.repairing &= cursor.damaged_at != offset
+        self._changed(cursor)
+
     # --- events: metadata, and streams ---------------------------------------------------------------------------
 
     def ask_for(self, topics: list[str] | None) -> None:
