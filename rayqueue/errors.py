@@ -91,7 +91,7 @@ class CorruptRecord(RayQueueError):
     """Bytes do not match their CRC32C, or are not an Arrow record batch.
 
     Attributes:
-        offset: the first of the stored batch that does not match its CRC32C; None: not known, or other damage.
+        offset: where a partition cannot be read; None: not known, or it is no partition that is damaged.
     """
 
     def __init__(self, *args: object, offset: int | None = None) -> None:

@@ -10,7 +10,7 @@ import pyarrow as pa
 from rayqueue.actors.groups.batches import Latest, read_batches
 from rayqueue.actors.groups.places import Place
 from rayqueue.channels.data_channel import Exchange
-from rayqueue.errors import OffsetOutOfRange, from_wire
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, from_wire
 from rayqueue.protocol import codec
 from rayqueue.protocol.messages.fetch import FetchPart, FetchPartition, FetchRequest, FetchResponse
 
@@ -72,6 +72,8 @@ class Reading:
             self._position = part.log_start
             self._subscribe(0)
             return
+        if part.error == CorruptRecord.__name__:
+            raise CorruptRecord(part.message, offset=self._position)
         if part.error:
             raise from_wire(part.error, part.message)
         self._high_watermark = part.high_watermark

@@ -204,7 +204,7 @@ class FollowStream(PushStream[FeedSubscription]):
                 return False
             subscription.offset = fresh.next_offset
             self._add_credit(-size)
-            high_watermark, start = subscription.told = partition.high_watermark, partition.log.log_start_offset
+            high_watermark, start = subscription.told = partition.high_watermark, partition.log.deleted_below
             epoch, end = subscription.leader_epoch, fresh.next_offset
             part = FollowPart(subscription.id, epoch, high_watermark, start, end, fresh.entries, file=fresh.file)
             part.damaged_below = partition.log.damaged_below
@@ -222,7 +222,7 @@ class FollowStream(PushStream[FeedSubscription]):
         partition = subscription.partition
         if subscription.offset < 0:
             return None, None
-        high_watermark, start = partition.high_watermark, partition.log.log_start_offset
+        high_watermark, start = partition.high_watermark, partition.log.deleted_below
         end = partition.log.log_end_offset
         part = FollowPart(subscription.id, subscription.leader_epoch, high_watermark, start, end)
         part.damaged_below = partition.log.damaged_below

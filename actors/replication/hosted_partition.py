@@ -7,7 +7,7 @@ attributes, and the properties of `replica`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -64,7 +64,7 @@ class HostedPartition:
         hands: the actor's.
 
     Attributes:
-        peers: the processes of the other replicas by broker id, as far as they are known.
+        peers: the processes of the other replicas by broker id, as far as they are known. isr: as last assigned.
         high_watermark, leading: as the machine has them; other threads may look.
     """
 
@@ -101,6 +101,7 @@ class HostedPartition:
         self.closed = False
         self.refusal = ""  # once it is closed: the name of the error for late callers
         self.peers: dict[int, Endpoint] = {}
+        self.isr: Sequence[int] = ()
         self._hands = hands
         self._followers = FedFollowers()
         self._pending: list[tuple[Any, BatchHeader]] = []
@@ -222,8 +223,8 @@ class HostedPartition:
         return ev.Truncated(start, end, LeaderEpochs(self.log.leader_epochs), self._producers(driver.wall_ms()))
 
     def repair(self) -> ReadRepair:
-        """What repairs damaged batches from the other replicas. Never on the loop: it waits for them."""
-        return ReadRepair(self, self._hands.token)
+        """What repairs damaged batches from the other replicas."""
+        return ReadRepair(self, self._hands.token, self._hands.end_process)
 
     def cut_done(self, event: ev.Truncated | ev.CutFailed | ev.LogFailed, now_ms: int, wall_ms: int) -> None:
         """Takes the outcome of a cut."""
@@ -309,9 +310,11 @@ class HostedPartition:
 
     def assign(self, assignment: ev.Assignment, peers: dict[int, Endpoint], now_ms: int, wall_ms: int) -> None:
         """Takes an assignment from the metadata log."""
-        self.peers = peers
+        before, self.isr, self.peers = self.isr, assignment.isr, peers
         self.step(ev.Assign(assignment), now_ms, wall_ms)
         self.notify()
+        if self.isr != before and self.log.lacks_records and self.log.hole is None:
+            self.repair().fill_hole_soon()
 
     def configure(self, config: TopicConfig) -> None:
         """Takes new settings."""

@@ -23,6 +23,7 @@ from rayqueue.channels.repair import request_repair
 from rayqueue.errors import CorruptRecord, RayQueueError
 from rayqueue.protocol import codec, ipc
 from rayqueue.protocol.batch_header import BatchHeader
+from rayqueue.protocol.batches import matches_crc
 from rayqueue.protocol.index_entries import unpack_headers
 from rayqueue.protocol.messages.follow import (
     FollowAck,
@@ -252,6 +253,8 @@ class LeaderLink:
         Raises:
             OSError: the leader's file cannot be read.
         """
+        if part.error == CorruptRecord.__name__:
+            self._ask_repair(partition, partition.log.log_end_offset)
         try:
             if part.file:
                 row = read_batches(part.file, part.entries)
@@ -267,13 +270,17 @@ class LeaderLink:
         except RayQueueError as error:
             if part.subscription in self._following:  # else another one leads: this one may have cut its file
                 log.error("%r cannot take what %r sent: %s", partition, self, error)
-                if isinstance(error, CorruptRecord) and error.offset is not None and partition not in self._repairing:
-                    self._repairing.add(partition)
-                    threading.Thread(target=self._repair, args=(partition, error.offset), daemon=True).start()
+                if isinstance(error, CorruptRecord) and error.offset is not None:
+                    self._ask_repair(partition, error.offset)
             return ev.FeedRefused(part.leader_epoch, type(error).__name__)
 
-    def _repair(self, partition: HostedPartition, offset: int) -> None:
+    def _ask_repair(self, partition: HostedPartition, offset: int) -> None:
         """Has the leader repair a batch. On a thread of its own: the other partitions go on meanwhile."""
+        if partition not in self._repairing:
+            self._repairing.add(partition)
+            threading.Thread(target=self._repair, args=(partition, offset), name="repair", daemon=True).start()
+
+    def _repair(self, partition: HostedPartition, offset: int) -> None:
         try:
             request_repair(self._channel, partition.topic_id, partition.partition, offset)
         except RayQueueError as error:  # the partition asks to be fed again, and so comes here again
@@ -323,7 +330,7 @@ def _batches(raw: bytes, row: pa.Buffer) -> tuple[list[BatchHeader], list[FedBat
             raise CorruptRecord("the leader's index entries do not fit its data")
         header = row.slice(at, header_length).to_pybytes()
         body = row.slice(at + header_length, length - header_length)
-        if ipc.message_crc(header, body) != made.crc or ipc.read_header(header) != made:
+        if not matches_crc(header, body, made.crc) or ipc.read_header(header) != made:
             base = made.base_offset
             raise CorruptRecord(f"the batch at offset {base} does not match its CRC32C", offset=base)
         headers.append(made)

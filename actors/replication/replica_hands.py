@@ -57,6 +57,7 @@ class ReplicaHands:
         who: this process. token: the cluster's. coordinator: where to ask.
         post: gives an event to the loop's thread. submit: the same, or handles it at once on the caller's.
         compaction_memory, compaction_bytes_per_s: what compaction may use.
+        end_process: has another process take the place of this one.
 
     Attributes:
         deadlines: partitions whose machine has one, or was stepped in this turn. Only the loop touches it.
@@ -71,8 +72,9 @@ class ReplicaHands:
         submit: Callable[[Any], None],
         compaction_memory: int,
         compaction_bytes_per_s: int,
+        end_process: Callable[[BaseException], None],
     ) -> None:
-        self.token = token
+        self.token, self.end_process = token, end_process
         self._post = post
         self.deadlines: set[HostedPartition] = set()
         self._to_tell: dict[HostedPartition, int] = {}  # when each is due, the earliest first

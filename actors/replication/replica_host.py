@@ -86,6 +86,7 @@ class ReplicaHost:
             self._driver.submit,
             compaction_memory=options.config.log_cleaner_dedupe_buffer_size,
             compaction_bytes_per_s=options.config.log_cleaner_io_max_bytes_per_second,
+            end_process=on_failure,
         )
         self._table = PartitionTable(
             self._files,

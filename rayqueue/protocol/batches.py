@@ -40,7 +40,7 @@ def read_records(data: pa.Buffer, start: int, entry: Sequence[Any], check_crc: b
     if start < 0 or start + length > data.size or header_length > length:
         raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
     message = data.slice(start, length).to_pybytes()
-    if check_crc and not _matches(message[:header_length], message[header_length:], crc):
+    if check_crc and not matches_crc(message[:header_length], message[header_length:], crc):
         raise _mismatch(base, last)
     try:
         records = read_batch(message, header_length, count)
@@ -72,11 +72,11 @@ def check_crc(data: pa.Buffer, start: int, entry: Sequence[Any]) -> None:
     message = _message(data, start, length, header_length)
     if message is None:
         raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
-    if not _matches(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
+    if not matches_crc(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
         raise _mismatch(base, last)
 
 
-def _matches(header: bytes, body: pa.Buffer | bytes, crc: int) -> bool:
+def matches_crc(header: bytes, body: pa.Buffer | bytes, crc: int) -> bool:
     """Whether a message has this CRC32C, in its header too."""
     return ipc.message_crc(header, body) == crc and header[ipc.CRC_AT : ipc.CRC_END] == b"%08x" % crc
 
@@ -126,7 +126,7 @@ def decode(
             raise CorruptRecord(f"{_named(entries[i])} is cut short: {data.size} bytes hold less than its index says")
         if check_crc:
             header = message.slice(0, header_lengths[i]).to_pybytes()
-            if not _matches(header, message.slice(header_lengths[i]), crcs[i]):
+            if not matches_crc(header, message.slice(header_lengths[i]), crcs[i]):
                 raise _mismatch(int(entries[i]["base_offset"]), int(entries[i]["last_offset"]))
         try:
             if prefix is not None and attributes[i] & COMPRESSION_MASK:

@@ -263,6 +263,19 @@ class Durability:
             self._state.is_short = False
             self._note()
 
+    def note_hole(self, start: int, end: int) -> None:
+        """See `Log.note_hole`."""
+        state = self._state
+        with self.alone():
+            before, known = state.hole, state.hole or (start, end)
+            state.hole = min(start, known[0]), max(end, known[1])
+            try:
+                state.files.make_directory(state.directory)  # that may be what is lost
+                self._write_checkpoint()
+            except OSError as error:
+                state.hole = before
+                raise state.refused(error) from error
+
     def forget_hole(self) -> None:
         """See `Log.forget_hole`."""
         state = self._state

@@ -137,6 +137,20 @@ class Log:
         One that ends at the log's start counts: a log that has lost its first segments starts after them."""
         return self.hole is not None or self.damaged_below >= max(1, self.log_start_offset)
 
+    @property
+    def deleted_below(self) -> int:
+        """Below it records were deleted on purpose: the log's start, unless that lies in or at an accepted hole."""
+        state = self._state
+        return min(state.damaged_from, state.log_start) if state.log_start <= state.damaged_below else state.log_start
+
+    def note_hole(self, offset: int) -> None:
+        """Notes, durably, that the log cannot be read at `offset`: the next start finds a `hole` there, which takes in
+        those accepted before. Of a compacted log it begins at the start: the tombstones for what is before `offset` may
+        be gone from the other replicas. Raises: StorageError, as `append`."""
+        state = self._state
+        start = state.log_start if self._config.compacted or state.compacted else offset
+        self._durability.note_hole(min(start, state.damaged_from) if self.lacks_records else start, offset + 1)
+
     def forget_hole(self) -> None:
         """Clears `hole`: it has been cut off, or nobody can fill it. Raises: as `flush`."""
         self._durability.forget_hole()
@@ -253,6 +267,13 @@ class Log:
             StorageError: the log is offline or closed.
         """
         return self._lookup.read(offset, max_bytes, limit)
+
+    def read_unmapped(self, offset: int, max_bytes: int) -> LogSlice | None:
+        """As `read` up to the log end, but the data is a copy, for where damage is suspected: a file that is gone, cut
+        short or unreadable raises CorruptRecord, where its mapping would give old bytes or a SIGBUS."""
+        with self._durability.alone():
+            found = self.read(offset, max_bytes, self.log_end_offset)
+            return None if found is None else repair.unmapped(self._state, found)
 
     def active_file(self, offset: int) -> tuple[str, int]:
         """See `Lookup.active_file`."""

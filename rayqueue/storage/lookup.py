@@ -19,7 +19,7 @@ from rayqueue.protocol.index_entries import Entries
 from rayqueue.protocol.sparse import OFFSET_COLUMN, offsets_of
 from rayqueue.storage.durability import Durability
 from rayqueue.storage.measuring import Marks, measure
-from rayqueue.storage.reader import DATA_SUFFIX, IndexDamaged, LogSlice
+from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, IndexDamaged, LogSlice
 from rayqueue.storage.segment import Segment
 from rayqueue.storage.state import LogState
 
@@ -48,7 +48,9 @@ class Lookup:
         try:
             try:
                 return segment.view().slice(offset, max_bytes, limit, segment.extent)
-            except IndexDamaged:
+            except (IndexDamaged, FileNotFoundError):
+                if state.files.size(segment.path(DATA_SUFFIX)) is None and not segment.removed:
+                    raise  # there is nothing to make an index of
                 self._durability.repair_index(segment)
                 segment = self._segment_of(offset)  # it may have been cut and written anew meanwhile
                 return segment.view().slice(offset, max_bytes, limit, segment.extent)
@@ -85,6 +87,10 @@ class Lookup:
     def _unreadable(self, offset: int, error: OSError) -> RayQueueError:
         if offset < self._state.log_start:
             return OffsetOutOfRange(f"offset {offset} was deleted; the log starts at {self._state.log_start}")
+        if isinstance(error, FileNotFoundError) and self._state.online:
+            for one in self._state.segments:
+                if error.filename in (one.path(DATA_SUFFIX), one.path(INDEX_SUFFIX)):
+                    return CorruptRecord(f"{error.filename} is gone", offset=max(offset, one.base_offset))
         return StorageError(f"cannot read the log in {self._state.directory}: {error}")
 
     def offset_for_timestamp(self, timestamp: int, limit: int) -> tuple[int, int] | None:
@@ -97,10 +103,10 @@ class Lookup:
                 break
             try:
                 found = self._first_in(segment, timestamp, limit)
-            except FileNotFoundError:
-                continue  # deleted meanwhile: its records are below the log start
             except OSError as error:
-                raise StorageError(f"cannot read the log in {state.directory}: {error}") from error
+                if segment.removed:
+                    continue  # deleted meanwhile: its records are below the log start
+                raise self._unreadable(max(segment.base_offset, state.log_start), error) from error
             if found is not None:
                 return found
         return None

@@ -7,12 +7,14 @@ either sound or still damaged, and every other batch as it was.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 from bisect import bisect_right
 
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord
+from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batches import check_crc
 from rayqueue.protocol.index_entries import batch_header
@@ -36,11 +38,31 @@ def _is_sound(data: pa.Buffer, start: int, entry: np.void) -> bool:
     return True
 
 
-def restore(state: LogState, durability: Durability, entry: np.void, message: bytes) -> None:
-    """See `Log.restore`."""
+def check_copy(entry: np.void, message: bytes) -> None:
+    """Raises CorruptRecord unless the message is the batch of this index entry, whole and sound."""
     fits = len(message) == entry["length"] and _is_sound(pa.py_buffer(message), 0, entry)
     if not fits or ipc.read_header(message[: entry["header_length"]]) != batch_header(entry):
         raise CorruptRecord("its copy is damaged, too")
+
+
+def unmapped(state: LogState, found: LogSlice) -> LogSlice:
+    """See `Log.read_unmapped`. Called `alone`, as `found` was read."""
+    segment = _holder(state, found.entries[0])
+    assert segment is not None
+    path = segment.path(DATA_SUFFIX)
+    try:
+        data = state.files.read(path, int(found.entries[0]["position"]), found.data.size)
+    except OSError as error:
+        kind = CorruptRecord if error.errno in (errno.ENOENT, errno.EIO) else StorageError
+        raise kind(f"cannot read {path}: {error}") from error
+    if len(data) < found.data.size:
+        raise CorruptRecord(f"{path} is cut short")
+    return found._replace(data=pa.py_buffer(data))
+
+
+def restore(state: LogState, durability: Durability, entry: np.void, message: bytes) -> None:
+    """See `Log.restore`."""
+    check_copy(entry, message)
     files = state.files
     try:
         with durability.alone():  # no cut and no compaction gives the segment's name to another file meanwhile
@@ -51,7 +73,8 @@ def restore(state: LogState, durability: Durability, entry: np.void, message: by
             file, modified_ms = files.open_append(path, create=False), files.modified_ms(path)
             files.overwrite(path, int(entry["position"]), message)
             if segment.closed:
-                files.date(path, modified_ms)  # by which the next process knows its age
+                with contextlib.suppress(PermissionError):  # another user's file: it seems younger, no more
+                    files.date(path, modified_ms)  # by which the next process knows its age
     except OSError as error:
         raise state.refused(error) from error
     try:

@@ -10,15 +10,18 @@ from __future__ import annotations
 import threading
 import time
 import uuid
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
+from rayqueue.actors.driver import die
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
 from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json
+from rayqueue.actors.replication.read_repair import GivesWay
 from rayqueue.actors.replication.replica_host import ReplicaHost
 from rayqueue.channels.addresses import format_addresses
 from rayqueue.config.broker import BrokerConfig
@@ -143,7 +146,20 @@ class InProcessCluster:
         # The broker's own thread and `start_replica` may come at once: only one of them starts it.
         with self._starting:
             if key not in self._stopped and key not in self.replicas:
-                self.replicas[key] = ReplicaHost(options, slot)
+                self.replicas[key] = ReplicaHost(options, slot, partial(self._replica_ends, key))
+
+    def _replica_ends(self, key: tuple[int, int], error: BaseException) -> None:
+        """One that gives way is started again, as Ray would; any other failure ends this process, as it would its."""
+        if not isinstance(error, GivesWay):
+            die(error)
+        threading.Thread(target=self._replace_replica, args=(key, self.replicas.get(key)), daemon=True).start()
+
+    def _replace_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
+        with self._starting:
+            if old is None or key in self._stopped or self.replicas.get(key) is not old:
+                return
+            old.stop()
+            self.replicas[key] = ReplicaHost(old.options, old.slot, partial(self._replica_ends, key))
 
     def _start_groups(self, options: BrokerOptions) -> None:
         broker_id = options.broker_id
@@ -171,11 +187,11 @@ class InProcessCluster:
             broker.stop()
         for groups in self.groups.values():
             groups.stop()
-        for replica in self.replicas.values():
-            replica.stop()
+        with self._starting:  # one may be giving way
+            while self.replicas:
+                self.replicas.popitem()[1].stop()
         self.brokers.clear()
         self.groups.clear()
-        self.replicas.clear()
 
     # --- one by one --------------------------------------------------------------------------------------------------
 

@@ -1,18 +1,23 @@
-"""Bits flip on the disks of some replicas: whoever comes upon that has it repaired from the others."""
+"""Bits flip and files go at some replicas: whoever comes upon that has it repaired from the others."""
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import rayqueue
-from rayqueue.actors.replication import read_repair
+from rayqueue.actors.replication import read_repair, replica_actions
+from rayqueue.actors.replication.partition_queries import measure
 from rayqueue.errors import CorruptRecord
+from rayqueue.protocol.messages.logs import MeasureQuery, MeasureRequest
 from rayqueue.storage.files import OsFiles
+from rayqueue.storage.log import Log
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.waiting import eventually
 
@@ -37,19 +42,39 @@ class Replicas:
         self.order = [leader, *(one for one in range(3) if one != leader)]
 
     def find(self, broker_id: int, text: bytes) -> Path | None:
-        segments = self.directory.glob(f"{broker_id}/partitions/*/*.arrow")
-        return next((path for path in segments if text in path.read_bytes()), None)
+        for path in self.directory.glob(f"{broker_id}/partitions/*/*.arrow"):
+            with contextlib.suppress(FileNotFoundError):  # cut off or compacted just now
+                if text in path.read_bytes():
+                    return path
+        return None
 
-    def damage(self, broker_id: int, text: bytes) -> None:
+    def damage(self, broker_id: int, text: bytes, instead: bytes = b"") -> None:
         path = self.find(broker_id, text)
         assert path is not None
-        OsFiles().overwrite(str(path), path.read_bytes().index(text), bytes([text[0] ^ 1]))
+        OsFiles().overwrite(str(path), path.read_bytes().index(text), instead or bytes([text[0] ^ 1]))
 
     def consumer(self, **settings: Any) -> rayqueue.Consumer:
         servers = self.cluster.bootstrap_servers
         return rayqueue.Consumer(
             "t", bootstrap_servers=servers, auto_offset_reset="earliest", stop_at="latest", **settings
         )
+
+    def log(self, broker_id: int) -> Log:
+        return next(one.log for one in self.cluster.replicas[broker_id, 0]._table if one.topic == "t")
+
+    def files(self, broker_id: int, suffix: str) -> list[Path]:
+        return sorted(self.directory.glob(f"{broker_id}/partitions/t-*/*.{suffix}"))
+
+    def empty(self, broker_id: int) -> None:
+        """It is stopped, and loses all."""
+        self.cluster.stop_replica(broker_id)
+        self.await_in_sync(2)
+        shutil.rmtree(self.directory / str(broker_id) / "partitions")
+
+    def await_whole(self, broker_id: int) -> None:
+        eventually(lambda: all(self.find(broker_id, value) for value in VALUES), TIMEOUT_S)
+        self.await_in_sync(3)
+        assert not self.log(broker_id).lacks_records
 
     def await_in_sync(self, count: int) -> None:
         eventually(lambda: len(self.admin.describe_topic("t").partitions[0].isr) == count, TIMEOUT_S)
@@ -99,16 +124,14 @@ def test_a_consumer_waits_for_the_replica_with_the_only_sound_copy(
         replicas.damage(broker_id, VALUES[0])
     replicas.cluster.stop_replica(sound)
     with replicas.consumer() as consumer:
-        eventually(lambda: consumer.poll(0.05) is None and "cannot be repaired" in caplog.text, TIMEOUT_S)
+        eventually(lambda: consumer.poll(0.05) is None and "no copy of it" in caplog.text, TIMEOUT_S)
         replicas.cluster.start_replica(sound)
         assert [message.value for message in consumer] == VALUES
 
 
 def test_a_follower_with_a_new_disk_catches_up_with_a_damaged_leader(replicas: Replicas) -> None:
     leader, follower, _ = replicas.order
-    replicas.cluster.stop_replica(follower)
-    replicas.await_in_sync(2)
-    shutil.rmtree(replicas.directory / str(follower) / "partitions")
+    replicas.empty(follower)
     for number in (3, 17):
         replicas.damage(leader, VALUES[number])
     replicas.cluster.start_replica(follower)
@@ -147,3 +170,78 @@ def test_committed_offsets_outlast_damage_at_the_next_leader(replicas: Replicas)
     replicas.cluster.start_replica(leader)
     with replicas.consumer(group_id="readers") as consumer:
         assert [one.offset for one in consumer.committed([("t", 0)], timeout=TIMEOUT_S)] == [len(VALUES)]
+
+
+@pytest.mark.parametrize("is_case", [True, False])
+def test_a_follower_takes_no_batch_with_a_damaged_digit_in_its_crc(replicas: Replicas, is_case: bool) -> None:
+    leader, follower, _ = replicas.order
+    replicas.empty(follower)
+    entries = next(replicas.log(leader).entries_from(0))
+    digits = next(text for crc in entries["crc"] if (text := b"%08x" % crc) != text.upper())
+    replicas.damage(leader, digits, digits.upper() if is_case else b"x")
+    replicas.cluster.start_replica(follower)
+    replicas.await_in_sync(3)
+    assert replicas.find(leader, digits) and replicas.find(follower, digits)
+
+
+def test_a_log_that_starts_inside_a_damaged_batch_is_measured(replicas: Replicas) -> None:
+    leader, start = replicas.order[0], len(VALUES) + 1
+    with rayqueue.Producer(bootstrap_servers=replicas.cluster.bootstrap_servers) as producer:
+        producer.produce_batch("t", [{"value": b"deleted"}, {"value": b"kept"}]).result(TIMEOUT_S)
+    replicas.admin.delete_records({("t", 0): start})
+    replicas.damage(leader, b"kept")
+    table = replicas.cluster.replicas[leader, 0]._table
+    query = MeasureQuery(next(iter(table)).topic_id, 0, start, start + 1)
+    assert not measure(table.find, MeasureRequest([query], 1)).answers[0].error
+    assert replicas.find(leader, b"kept")
+
+
+@pytest.mark.parametrize(("suffix", "number"), [("arrow", 0), ("arrow", 2), ("arrow", -1), ("index", 2), ("index", -1)])
+def test_a_file_that_a_running_leader_loses_costs_no_record(replicas: Replicas, suffix: str, number: int) -> None:
+    leader = replicas.order[0]
+    process = replicas.cluster.replicas[leader, 0]
+    replicas.files(leader, suffix)[number].unlink()
+    replicas.log(leader)._state.release()  # as when nobody has read for a while
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == VALUES
+    replicas.await_whole(leader)
+    assert (replicas.cluster.replicas[leader, 0] is process) == ((suffix, number) == ("index", 2))
+
+
+def test_a_leader_that_cannot_feed_a_new_follower_gives_way(replicas: Replicas) -> None:
+    leader, follower, _ = replicas.order
+    replicas.empty(follower)
+    replicas.files(leader, "arrow")[2].unlink()
+    replicas.log(leader)._state.release()
+    replicas.cluster.start_replica(follower)
+    replicas.await_whole(leader)
+    replicas.await_whole(follower)
+
+
+def test_a_replica_gives_way_where_the_others_hold_the_records_in_other_bytes(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_actions, "read_batch", Mock(side_effect=CorruptRecord("compacted")))
+    replicas.damage(replicas.order[0], VALUES[7])
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == VALUES
+    replicas.await_whole(replicas.order[0])
+
+
+@pytest.mark.parametrize("number", [0, 2])
+def test_the_longest_log_leads_in_spite_of_a_hole_and_then_has_it_filled(replicas: Replicas, number: int) -> None:
+    leader, *others = replicas.order
+    for one, left in zip(others, (2, 1), strict=True):
+        replicas.cluster.stop_replica(one)
+        replicas.await_in_sync(left)
+    replicas.admin.alter_topic_config("t", {"min.insync.replicas": 1})
+    with rayqueue.Producer(bootstrap_servers=replicas.cluster.bootstrap_servers) as producer:
+        producer.produce("t", b"only at the leader").result(TIMEOUT_S)
+    lost = replicas.files(leader, "arrow")[number]
+    replicas.cluster.stop_replica(leader)
+    lost.unlink()
+    for one in replicas.order:
+        replicas.cluster.start_replica(one)
+    replicas.await_whole(leader)
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == [*VALUES, b"only at the leader"]

@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from rayqueue.channels.locality import may_be_here
 from rayqueue.channels.repair import request_repair
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.core.effects import LookUp, Refresh, Repair
 from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame, RepairEnded
-from rayqueue.errors import BrokerNotAvailable, RayQueueError, UnknownTopicOrPartition
+from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.protocol.messages.logs import ListOffsetsRequest, ListOffsetsResponse
+from rayqueue.protocol.messages.metadata import Endpoint
 
 
 def ask_metadata(client: ClusterClient, refresh: Refresh, inbox: Inbox) -> None:
@@ -41,18 +41,21 @@ def ask_offsets(client: ClusterClient, lookup: LookUp, inbox: Inbox, timeout_s: 
 
 
 def ask_repair(client: ClusterClient, repair: Repair, inbox: Inbox) -> None:
-    """Has a batch repaired at every replica that the consumer may read it from; `RepairEnded` follows."""
-    cursor, offset = repair
+    """Has a batch repaired; `RepairEnded` follows."""
+    cursor = repair.cursor
 
-    def once(_: float) -> None:
-        topic = next((one for one in client.refresh([cursor.topic]).topics if one.topic_id == cursor.topic_id), None)
-        if topic is None:
-            raise UnknownTopicOrPartition(f"topic {cursor.topic!r} was deleted")
-        info = topic.partitions[cursor.partition]
-        if info.leader_endpoint is None:
-            raise BrokerNotAvailable(f"{cursor.topic}-{cursor.partition} has no leader")
-        for replica in (info.leader_endpoint, *(one for one in info.followers if may_be_here(one.host))):
-            request_repair(client.data_channel(replica.host, replica.port), cursor.topic_id, cursor.partition, offset)
+    def leader(left_s: float) -> Endpoint | None:
+        if cursor.repairing != repair.number:
+            return None  # it has been moved, or given away
+        for topic in client.refresh([cursor.topic], timeout_s=left_s).topics:
+            if topic.topic_id == cursor.topic_id and (found := topic.partitions[cursor.partition].leader_endpoint):
+                return found
+        raise BrokerNotAvailable(f"{cursor.topic}-{cursor.partition} has no leader")
+
+    def once(left_s: float) -> None:
+        if replica := repair.follower or leader(left_s):
+            channel = client.data_channel(replica.host, replica.port)
+            request_repair(channel, cursor.topic_id, cursor.partition, repair.offset, left_s)
 
     def run() -> None:
         try:

@@ -166,8 +166,7 @@ class Engine:
             case OffsetsCame(number, answer):
                 self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.answers)
             case RepairEnded(repair, failure):
-                log.warning("%s came upon a damaged batch: %s", repair.cursor, failure or "it is read again")
-                self.machine.on_repair(*repair)
+                self.machine.repairs.ended(repair, failure)
             case CommittedCame(number, committed):
                 handler = None if self.on_committed is None else self.on_committed()
                 if handler is not None:
@@ -258,17 +257,10 @@ class Engine:
                 plain = records and layout.plain
                 run = chunk.run_at(cursor.position, layout.log_schema, stored(layout), max_bytes, plain)
             except CorruptRecord as error:
-                if cursor.damaged_at != cursor.position:
-                    self.machine.repair(cursor, cursor.position)
-                    continue
-                after = chunk.after_batch(cursor.position)
-                told = CorruptRecord(
-                    f"{cursor.topic}-{cursor.partition} cannot be read at offset {cursor.position}: {error}. To go on "
-                    f"after it: consumer.seek(TopicPartition({cursor.topic!r}, {cursor.partition}, {after}))",
-                    offset=error.offset,
-                )
-                self.machine.fail(cursor, told)
-                raise told from error
+                self.machine.repairs.damaged(cursor, cursor.position, str(error), chunk.after_batch(cursor.position))
+                if cursor.error is not None:
+                    raise cursor.error from error
+                continue
             if isinstance(run, int):
                 self.machine.advance(cursor, run)
                 continue
@@ -304,7 +296,7 @@ class Engine:
         try:
             found = mapped.read(cursor.fetch_offset, self.config.max_partition_fetch_bytes, cursor.high_watermark)
         except OffsetOutOfRange:
-            self.machine.out_of_range(cursor)
+            self.machine.unmap(cursor)  # deleted, or lost by this replica: on the stream the leader says which
             return None
         except (StorageError, CorruptRecord) as error:
             log.warning("reading on over the stream: %s", error)

@@ -51,7 +51,7 @@ class Leader:
         theirs.settimeout(TIMEOUT_S)
         self.replica = SimpleNamespace(leader_epoch=EPOCH)
         self.log = SimpleNamespace(log_start_offset=0, log_end_offset=0, read=self._read, active_file=self._file)
-        self.rolled_at = self.log.damaged_below = 0
+        self.rolled_at = self.log.damaged_below = self.log.deleted_below = 0
         self.size = 100  # of a batch in the log
         self.asked: list[int] = []  # how much was to be read of it at once
         self.news: list[FromFollower] = []
@@ -60,7 +60,7 @@ class Leader:
         self.exchange = ServerExchange(FramedSocket(ours, 1 << 20), Hello(0, "follow"))
         self.follower = FramedSocket(theirs, 1 << 30)
         self.stream = FollowStream(self.exchange, lambda *_: self, self._submit, 1 << 20, FeedThrottle())  # type: ignore[arg-type,return-value]
-        self.thread = threading.Thread(target=self.stream.run)
+        self.thread = threading.Thread(target=self.stream.run, daemon=True)
         self.thread.start()
         self.follower.send(pack_head(codec.encode(FollowHello(2, 0, "2a", reads_files=reads_files))))
         self.say(FollowRequest([FollowPartition(1, self.topic_id, 0, EPOCH, 0, -1)], [], [], CREDIT))

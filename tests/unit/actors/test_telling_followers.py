@@ -14,7 +14,7 @@ from rayqueue.protocol.messages.follow import FollowHello
 
 @pytest.fixture
 def hands() -> Iterator[ReplicaHands]:
-    made = ReplicaHands(FollowHello(1, 0, "1a"), None, Mock(), Mock(), Mock(), 1 << 20, 1 << 20)
+    made = ReplicaHands(FollowHello(1, 0, "1a"), None, Mock(), Mock(), Mock(), 1 << 20, 1 << 20, Mock())
     yield made
     made.stop()
 

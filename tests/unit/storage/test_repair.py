@@ -75,3 +75,28 @@ def test_a_disk_that_fails_at_it_takes_the_log_offline(tmp_path: Path) -> None:
     disk.fail_sync = True
     with pytest.raises(StorageError, match="offline"):
         log.restore(entry, copy)
+
+
+def test_nothing_is_written_once_another_process_may_have_the_log(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    entry, copy = second_batch(log)
+    log.close()
+    with pytest.raises(StorageError, match="closed"):
+        log.restore(entry, copy)
+
+
+def test_a_file_that_was_cut_under_its_mapping_is_an_error_and_no_signal(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    second_batch(log)
+    os.truncate(min(tmp_path.glob("*.arrow")), 0)
+    with pytest.raises(CorruptRecord, match="cut short"):
+        log.read_unmapped(19, 1)
+
+
+@pytest.mark.parametrize(("policy", "hole"), [("delete", (7, 8)), ("compact", (0, 8))])
+def test_a_hole_that_was_noted_is_found_by_the_next_start(tmp_path: Path, policy: str, hole: tuple[int, int]) -> None:
+    log = open_log(tmp_path, cleanup_policy=policy)
+    fill(log, 20)
+    log.note_hole(7)
+    again = open_log(tmp_path)
+    assert again.is_short and again.hole == hole

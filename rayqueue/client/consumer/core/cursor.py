@@ -66,7 +66,7 @@ class Cursor:
         departures: how often it has gone back from a follower to its leader.
         attempts: failed tries in a row.
         resolving: number of the look-up of the position that is under way, or None.
-        damaged_at: the position at which a repair was asked for, or None. repairing: its answer is waited for.
+        repairing: number of the repair that it waits for, or None. repaired: the offset of the last one, or None.
         queued: stands in the ring of cursors with something to hand out.
     """
 
@@ -78,7 +78,6 @@ class Cursor:
         "buffered",
         "charged",
         "consumed_epoch",
-        "damaged_at",
         "departures",
         "drops",
         "error",
@@ -94,6 +93,7 @@ class Cursor:
         "paused",
         "position",
         "queued",
+        "repaired",
         "repairing",
         "reset",
         "reset_after_drain",
@@ -134,8 +134,8 @@ class Cursor:
         self.departures = 0
         self.attempts = 0
         self.resolving: int | None = None
-        self.damaged_at: int | None = None
-        self.repairing = False
+        self.repairing: int | None = None
+        self.repaired: int | None = None
         self.queued = False
         self._freed_of_first = 0
 
@@ -165,8 +165,7 @@ class Cursor:
         self.drop_buffer()
         self.reset = None
         self.reset_after_drain = False
-        self.resolving = self.damaged_at = None
-        self.repairing = False
+        self.resolving = self.repairing = self.repaired = None
         self.error = None
         self.attempts = 0
 
@@ -242,7 +241,7 @@ class Cursor:
     @property
     def wants_data(self) -> bool:
         """Whether the leader should send, as far as user and position are concerned."""
-        is_held = self.paused or self.repairing or self.reset_after_drain
+        is_held = self.paused or self.repairing is not None or self.reset_after_drain
         return not is_held and self.error is None and self.position is not None
 
     def validate(self) -> None:

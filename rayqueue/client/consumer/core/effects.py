@@ -57,10 +57,15 @@ class LookUp(NamedTuple):
 
 
 class Repair(NamedTuple):
-    """Have the batch at this offset repaired; the answer is `on_repair`."""
+    """Have the batch at this offset repaired, at this follower or else at the leader; the answer is `Repairs.ended`.
+    why, after: what is wrong with it, and the offset after it if that is known, for an error."""
 
+    number: int
     cursor: Cursor
     offset: int
+    follower: Endpoint | None
+    why: str
+    after: int | None
 
 
 class DropMapping(NamedTuple):

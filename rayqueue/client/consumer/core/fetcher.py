@@ -17,11 +17,13 @@ from rayqueue.client.consumer.core.cursor import Accepted, Chunk, Cursor
 from rayqueue.client.consumer.core.effects import Effect, Limits, Refresh, Warn
 from rayqueue.client.consumer.core.leaders import Leaders, may_pass
 from rayqueue.client.consumer.core.lookups import Lookups
+from rayqueue.client.consumer.core.repairs import Repairs
 from rayqueue.client.consumer.core.ring import Ring
 from rayqueue.client.consumer.core.sources import Sources
 from rayqueue.client.consumer.core.streams import Stream
 from rayqueue.errors import (
     AuthenticationError,
+    CorruptRecord,
     OffsetOutOfRange,
     RayQueueError,
     StorageError,
@@ -41,7 +43,7 @@ class Fetcher:
 
     Attributes:
         cursors: of everything assigned, by (topic, partition). leaders: metadata, to be read. ring: whose turn it is.
-        fatal: raised by every poll.
+        fatal: raised by every poll. repairs: takes the events of damaged batches.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -56,6 +58,7 @@ class Fetcher:
         self._lookups = Lookups()
         self._effects: list[Effect] = []
         self._sources = Sources(limits, self.leaders, self._effects)
+        self.repairs = Repairs(self._sources, self._effects, self._passing.append, self.fail)
 
     # --- the user's moves --------------------------------------------------------------------------------------
 
@@ -71,6 +74,7 @@ class Fetcher:
         """Drops a partition."""
         cursor = self.cursors.pop(key)
         self._sources.forget(cursor)
+        cursor.repairing = None
         cursor.drop_buffer()
 
     def seek(self, cursor: Cursor, start: int | str) -> None:
@@ -171,15 +175,6 @@ class Fetcher:
     def unmap(self, cursor: Cursor) -> None:
         """The mapped segments cannot be read: go on over the stream."""
         self._sources.unmap(cursor)
-
-    def repair(self, cursor: Cursor, offset: int) -> None:
-        """The batch at the cursor's position is damaged."""
-        self._sources.repair(cursor, offset)
-
-    def on_repair(self, cursor: Cursor, offset: int) -> None:
-        """A repair is over, done or not: reading the batch again will tell."""
-        cursor.repairing &= cursor.damaged_at != offset
-        self._changed(cursor)
 
     # --- events: metadata, and streams ---------------------------------------------------------------------------
 
@@ -305,6 +300,8 @@ class Fetcher:
         elif isinstance(error, OffsetOutOfRange):
             cursor.high_watermark, cursor.log_start = part.high_watermark, part.log_start
             self.out_of_range(cursor)
+        elif isinstance(error, CorruptRecord):
+            self.repairs.damaged(cursor, cursor.fetch_offset, str(error))
         elif may_pass(error):
             self._sources.retry(cursor)
         elif isinstance(error, StorageError):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rayqueue.client.consumer.core.cursor import Cursor
-from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Limits, Open, Repair, Send, Warn
+from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Limits, Open, Send, Warn
 from rayqueue.client.consumer.core.followers import Followers
 from rayqueue.client.consumer.core.leaders import Leaders
 from rayqueue.client.consumer.core.streams import SILENCE_MAX_MS, SILENCE_MS, Stream
@@ -170,13 +170,6 @@ class Sources:
         self.drop_mapping(cursor)
         self.unsubscribe(cursor)
         self.changed[cursor] = None
-
-    def repair(self, cursor: Cursor, offset: int) -> None:
-        """What came for this offset is damaged: nothing is read until the replicas have looked at it."""
-        self.restart(cursor)
-        cursor.move_to(offset)
-        cursor.damaged_at, cursor.repairing = offset, True
-        self._effects.append(Repair(cursor, offset))
 
     def drop_mapping(self, cursor: Cursor) -> None:
         """Takes the mapping away with what was read ahead in it."""

@@ -10,9 +10,9 @@ from rayqueue.client.consumer.core.fetcher import COMMITTED
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
-    CorruptRecord,
     GroupMaxSizeReached,
     OffsetOutOfRange,
+    ProtocolError,
     UnknownTopicOrPartition,
 )
 from rayqueue.protocol.messages.fetch import FetchPart
@@ -245,9 +245,9 @@ def test_any_other_error_stays_until_the_user_moves() -> None:
     bench = Bench()
     cursor = bench.assign()
     bench.run()
-    bench.tell(error="CorruptRecord", message="bits")
+    bench.tell(error="ProtocolError", message="bits")
     bench.run()
-    assert isinstance(bench.machine.error(), CorruptRecord) and isinstance(bench.machine.error(), CorruptRecord)
+    assert isinstance(bench.machine.error(), ProtocolError) and isinstance(bench.machine.error(), ProtocolError)
     bench.machine.seek(cursor, 3)
     bench.run()
     assert bench.machine.error() is None and bench.newest().offset == 3
