@@ -142,7 +142,7 @@ class FetchStream(PushStream[FetchSubscription]):
             if not partition.leading:
                 _check_follower(subscription)
             high_watermark = partition.high_watermark
-            start, epoch = partition.log.log_start_offset, partition.replica.leader_epoch
+            start, epoch = partition.first_offset, partition.replica.leader_epoch
             news = (high_watermark, start, epoch, partition.log.generation)
             part = FetchPart(subscription.id, high_watermark, start, epoch)
             if subscription.mapped:
@@ -151,6 +151,7 @@ class FetchStream(PushStream[FetchSubscription]):
             elif 0 <= subscription.end <= subscription.offset:
                 found = None
             else:
+                partition.check_held(subscription.offset)
                 if subscription.offset > high_watermark:  # not committed yet; raises if there is no such offset
                     partition.log.read(subscription.offset, 1, high_watermark)
                 found = self._read(subscription, high_watermark, max_bytes)
@@ -179,7 +180,7 @@ class FetchStream(PushStream[FetchSubscription]):
         # The reader's thread owns the tables; it forgets the subscription when the client removes it, or at the end.
         subscription.ended = True
         partition = subscription.partition
-        start = partition.log.log_start_offset
+        start = partition.first_offset
         return FetchPart(
             subscription.id,
             partition.high_watermark,

@@ -1,7 +1,7 @@
 """A partition replica inside a replica actor: its log, its machine, and the hands that perform the machine's effects.
 
-Once it is made, all its methods but `cut` and `repair` run on the actor's loop. Other threads only read its
-attributes, and the properties of `replica`.
+Once it is made, all its methods but `cut`, `check_held` and `repair` run on the actor's loop. Other threads only read
+its attributes, and the properties of `replica`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from rayqueue.actors import driver
 from rayqueue.actors.replication.batch_checks import BatchChecks
 from rayqueue.actors.replication.fed_followers import FedFollowers
 from rayqueue.actors.replication.fresh_batches import log_batch
+from rayqueue.actors.replication.giving_way import GivingWay
 from rayqueue.actors.replication.partition_compaction import PartitionCompaction
 from rayqueue.actors.replication.read_repair import ReadRepair
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import RayQueueError, StorageError
+from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.index_entries import batch_header
 from rayqueue.protocol.messages.metadata import Endpoint
@@ -64,7 +65,8 @@ class HostedPartition:
         hands: the actor's.
 
     Attributes:
-        peers: the processes of the other replicas by broker id, as far as they are known. isr: as last assigned.
+        peers: the processes of the other replicas by broker id, as far as they are known.
+        feeders: who may feed it if it gives way: its leader, or the ISR if it leads.
         high_watermark, leading: as the machine has them; other threads may look.
     """
 
@@ -101,7 +103,8 @@ class HostedPartition:
         self.closed = False
         self.refusal = ""  # once it is closed: the name of the error for late callers
         self.peers: dict[int, Endpoint] = {}
-        self.isr: Sequence[int] = ()
+        self.feeders: Sequence[int] = ()
+        self.giving_way = GivingWay(hands.token, hands.end_process)
         self._hands = hands
         self._followers = FedFollowers()
         self._pending: list[tuple[Any, BatchHeader]] = []
@@ -222,9 +225,19 @@ class HostedPartition:
         log.info("%r: its log, where it and the leader's part, was cut back: it goes from %d to %d", self, start, end)
         return ev.Truncated(start, end, LeaderEpochs(self.log.leader_epochs), self._producers(driver.wall_ms()))
 
+    @property
+    def first_offset(self) -> int:
+        """Where the partition starts for clients: before this log, if that has lost what others may hold."""
+        return self.log.deleted_below if self.peers else self.log.log_start_offset
+
+    def check_held(self, offset: int) -> None:
+        """Raises CorruptRecord where a client would take records that are lost here for deleted, and skip them."""
+        if offset < (start := self.log.log_start_offset) and self.first_offset <= offset:
+            raise CorruptRecord(f"this replica has lost the offsets below {start}", offset=offset)
+
     def repair(self) -> ReadRepair:
         """What repairs damaged batches from the other replicas."""
-        return ReadRepair(self, self._hands.token, self._hands.end_process)
+        return ReadRepair(self, self._hands.token)
 
     def cut_done(self, event: ev.Truncated | ev.CutFailed | ev.LogFailed, now_ms: int, wall_ms: int) -> None:
         """Takes the outcome of a cut."""
@@ -310,11 +323,11 @@ class HostedPartition:
 
     def assign(self, assignment: ev.Assignment, peers: dict[int, Endpoint], now_ms: int, wall_ms: int) -> None:
         """Takes an assignment from the metadata log."""
-        before, self.isr, self.peers = self.isr, assignment.isr, peers
+        self.peers = peers
+        self.feeders = [assignment.leader] if assignment.leader in peers else assignment.isr
         self.step(ev.Assign(assignment), now_ms, wall_ms)
         self.notify()
-        if self.isr != before and self.log.lacks_records and self.log.hole is None:
-            self.repair().fill_hole_soon()
+        self.giving_way.look(self)
 
     def configure(self, config: TopicConfig) -> None:
         """Takes new settings."""
@@ -331,6 +344,7 @@ class HostedPartition:
         if self.log.log_start_offset < self.replica.log_start:
             self._advance_start(now_ms, wall_ms)
         self._enforce_retention(now_ms, wall_ms)
+        self.giving_way.look(self)
         self.compaction.begin(self, self._hands, now_ms, wall_ms)
 
     def _enforce_retention(self, now_ms: int, wall_ms: int) -> None:

@@ -26,6 +26,7 @@ from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.batches import matches_crc
 from rayqueue.protocol.index_entries import unpack_headers
 from rayqueue.protocol.messages.follow import (
+    ANYWHERE,
     FollowAck,
     FollowHello,
     FollowPart,
@@ -256,6 +257,8 @@ class LeaderLink:
         if part.error == CorruptRecord.__name__:
             self._ask_repair(partition, partition.log.log_end_offset)
         try:
+            if 0 < part.damaged_below < ANYWHERE:  # before anything is acked: this replica may lead next
+                partition.log.inherit_hole(part.log_start, part.damaged_below)
             if part.file:
                 row = read_batches(part.file, part.entries)
                 self._missed.clear()

@@ -104,7 +104,7 @@ def _offset(find: Find, query: OffsetQuery) -> OffsetAnswer:
     if query.leader_epoch > hosted.replica.leader_epoch:
         raise FencedLeaderEpoch(f"the client has seen epoch {query.leader_epoch}, a newer leader's")
     if query.timestamp == EARLIEST_TIMESTAMP:
-        return OffsetAnswer(hosted.log.log_start_offset, -1)
+        return OffsetAnswer(hosted.first_offset, -1)
     if query.timestamp == LATEST_TIMESTAMP:
         return OffsetAnswer(hosted.high_watermark, -1)
     found = hosted.repair().around(lambda: hosted.log.offset_for_timestamp(query.timestamp, hosted.high_watermark))
@@ -130,6 +130,7 @@ def _measured(find: Find, query: MeasureQuery, cuts: int) -> MeasureAnswer:
     end = min(query.end, hosted.high_watermark)
 
     def ask(start: int) -> MeasureAnswer:
+        hosted.check_held(max(query.start, hosted.first_offset))
         if start >= end:
             return MeasureAnswer([start], [0], [0])
         marks = hosted.log.measure(start, end, cuts)

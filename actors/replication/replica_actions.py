@@ -8,7 +8,7 @@ from typing import Any
 from rayqueue.actors.replication.partition_queries import delete_records, describe_log, list_offsets, measure
 from rayqueue.actors.replication.partition_table import PartitionTable
 from rayqueue.actors.replication.producer_queries import describe_producers, find_written
-from rayqueue.actors.replication.read_repair import check_batch, read_batch
+from rayqueue.actors.replication.read_repair import read_batch
 from rayqueue.actors.servers.calls import Action, typed
 from rayqueue.protocol.messages.hello import Empty
 from rayqueue.protocol.messages.logs import (
@@ -46,6 +46,6 @@ def replica_actions(table: PartitionTable, call: Callable[[Callable[[], Any]], A
         ),
         "find_written": typed(FindWrittenRequest, lambda request: find_written(find, request)),
         "repair": typed(RepairRequest, repair),
-        "check_batch": typed(RepairRequest, lambda one: check_batch(find(one.topic_id, one.partition), one.offset)),
+        "check_log": typed(RepairRequest, lambda one: find(one.topic_id, one.partition).repair().check(one.offset)),
         "read_batch": typed(ReadBatchRequest, lambda one: read_batch(find(one.topic_id, one.partition), one)),
     }

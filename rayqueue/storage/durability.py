@@ -255,39 +255,16 @@ class Durability:
         """
         with self.alone():
             self._state.compacted = min(end, self._state.log_end)
-            self._note()
+            self.note()
 
     def accept_end(self) -> None:
         """See `Log.accept_end`."""
         with self.alone():
             self._state.is_short = False
-            self._note()
+            self.note()
 
-    def note_hole(self, start: int, end: int) -> None:
-        """See `Log.note_hole`."""
-        state = self._state
-        with self.alone():
-            before, known = state.hole, state.hole or (start, end)
-            state.hole = min(start, known[0]), max(end, known[1])
-            try:
-                state.files.make_directory(state.directory)  # that may be what is lost
-                self._write_checkpoint()
-            except OSError as error:
-                state.hole = before
-                raise state.refused(error) from error
-
-    def forget_hole(self) -> None:
-        """See `Log.forget_hole`."""
-        state = self._state
-        with self.alone():
-            if state.hole is not None and state.hole[1] <= state.log_end:  # else it has been cut off
-                start, end = state.hole
-                state.damaged_from = min(state.damaged_from, start) if state.damaged_below > state.log_start else start
-                state.damaged_below = max(state.damaged_below, end)
-            state.hole = None
-            self._note()
-
-    def _note(self) -> None:
+    def note(self) -> None:
+        """Writes a checkpoint; on a full disk, later. Raises: StorageError, and the log is offline."""
         try:
             self._try_checkpoint()
         except OSError as error:
@@ -315,13 +292,13 @@ class Durability:
             CorruptRecord: the segment is the active one; the next start makes its index again.
             StorageError: the index could not be written, or the log was closed: another process may own its files.
         """
-        if not segment.closed:
-            raise CorruptRecord(f"{segment.path('.index')} is damaged: restart the replica actor to rebuild it")
         state = self._state
         with self._checkpoint_lock:
             state.check_online()
             if segment.removed:
                 return
+            if not segment.closed:
+                raise CorruptRecord(f"{segment.path('.index')} is damaged: restart the replica actor to rebuild it")
             try:
                 rebuild_index(state.files, segment, state.schema)
                 state.generation += 1

@@ -15,7 +15,7 @@ import pyarrow as pa
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import OffsetOutOfRange, StorageError
 from rayqueue.protocol.index_entries import Entries
-from rayqueue.storage import repair, retention, snapshots, truncation
+from rayqueue.storage import holes, repair, retention, snapshots, truncation
 from rayqueue.storage.appender import LogBatch, append
 from rayqueue.storage.begun_mark import BegunMark
 from rayqueue.storage.compaction import plan as plans
@@ -140,8 +140,16 @@ class Log:
     @property
     def deleted_below(self) -> int:
         """Below it records were deleted on purpose: the log's start, unless that lies in or at an accepted hole."""
-        state = self._state
-        return min(state.damaged_from, state.log_start) if state.log_start <= state.damaged_below else state.log_start
+        return holes.deleted_below(self._state)
+
+    def accept_start(self) -> None:
+        """What was lost below the log's start counts as deleted from now on. Raises: as `flush`."""
+        holes.accept_start(self._state, self._durability)
+
+    def inherit_hole(self, start: int, end: int) -> None:
+        """The leader lacks records between these offsets: if this log starts there, what is before it was lost, and not
+        deleted. Raises: as `flush`."""
+        holes.inherit(self._state, self._durability, start, end)
 
     def note_hole(self, offset: int) -> None:
         """Notes, durably, that the log cannot be read at `offset`: the next start finds a `hole` there, which takes in
@@ -149,11 +157,11 @@ class Log:
         be gone from the other replicas. Raises: StorageError, as `append`."""
         state = self._state
         start = state.log_start if self._config.compacted or state.compacted else offset
-        self._durability.note_hole(min(start, state.damaged_from) if self.lacks_records else start, offset + 1)
+        holes.note(state, self._durability, min(start, state.damaged_from) if self.lacks_records else start, offset + 1)
 
     def forget_hole(self) -> None:
         """Clears `hole`: it has been cut off, or nobody can fill it. Raises: as `flush`."""
-        self._durability.forget_hole()
+        holes.forget(self._state, self._durability)
 
     @property
     def generation(self) -> int:
@@ -328,6 +336,7 @@ class Log:
             if before is not None:
                 before(end)
             self._durability.move_start(end)
+            self.accept_start()
         if state.segments and retention.wants_roll(state.segments[-1], self._config, now_ms):
             state.close_active()
         if not state.used:
@@ -351,6 +360,8 @@ class Log:
             raise OffsetOutOfRange(f"cannot delete up to offset {offset}: the log ends at {state.log_end}")
         if offset > state.log_start:
             self._durability.move_start(offset)
+        if offset == state.log_start:
+            self.accept_start()
         return state.log_start
 
     def truncate(self, offset: int) -> int:

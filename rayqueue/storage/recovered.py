@@ -40,7 +40,7 @@ class Recovered:
 
     def note_gap(self, base: int, following: int) -> None:
         """The segment at `base` does not reach to the following one: a hole, unless that was accepted before."""
-        if base < self.damaged_from or following > self.damaged_below:
+        if max(base, self.log_start_offset) < self.damaged_from or following > self.damaged_below:
             self.note_hole(base, following)
 
     def note_hole(self, start: int, end: int) -> None:

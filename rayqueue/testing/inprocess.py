@@ -21,7 +21,7 @@ from rayqueue.actors.driver import die
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
 from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json
-from rayqueue.actors.replication.read_repair import GivesWay
+from rayqueue.actors.replication.giving_way import GivesWay
 from rayqueue.actors.replication.replica_host import ReplicaHost
 from rayqueue.channels.addresses import format_addresses
 from rayqueue.config.broker import BrokerConfig

@@ -7,14 +7,15 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 import rayqueue
 from rayqueue.actors.replication import read_repair, replica_actions
+from rayqueue.actors.replication.giving_way import GivingWay
 from rayqueue.actors.replication.partition_queries import measure
-from rayqueue.errors import CorruptRecord
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord
 from rayqueue.protocol.messages.logs import MeasureQuery, MeasureRequest
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log
@@ -70,6 +71,20 @@ class Replicas:
         self.cluster.stop_replica(broker_id)
         self.await_in_sync(2)
         shutil.rmtree(self.directory / str(broker_id) / "partitions")
+
+    def lead_with_hole(self, followers: list[int], number: int) -> None:
+        """All start again; the leader has one record more than the others, and a segment less."""
+        leader = self.order[0]
+        for left in range(len(followers), 0, -1):
+            self.cluster.stop_replica(followers[left - 1])
+            self.await_in_sync(left)
+        self.admin.alter_topic_config("t", {"min.insync.replicas": 1})
+        with rayqueue.Producer(bootstrap_servers=self.cluster.bootstrap_servers) as producer:
+            producer.produce("t", b"only at the leader").result(TIMEOUT_S)
+        self.cluster.stop_replica(leader)
+        self.files(leader, "arrow")[number].unlink()
+        for one in self.order:
+            self.cluster.start_replica(one)
 
     def await_whole(self, broker_id: int) -> None:
         eventually(lambda: all(self.find(broker_id, value) for value in VALUES), TIMEOUT_S)
@@ -231,17 +246,55 @@ def test_a_replica_gives_way_where_the_others_hold_the_records_in_other_bytes(
 @pytest.mark.parametrize("number", [0, 2])
 def test_the_longest_log_leads_in_spite_of_a_hole_and_then_has_it_filled(replicas: Replicas, number: int) -> None:
     leader, *others = replicas.order
-    for one, left in zip(others, (2, 1), strict=True):
-        replicas.cluster.stop_replica(one)
-        replicas.await_in_sync(left)
-    replicas.admin.alter_topic_config("t", {"min.insync.replicas": 1})
-    with rayqueue.Producer(bootstrap_servers=replicas.cluster.bootstrap_servers) as producer:
-        producer.produce("t", b"only at the leader").result(TIMEOUT_S)
-    lost = replicas.files(leader, "arrow")[number]
-    replicas.cluster.stop_replica(leader)
-    lost.unlink()
-    for one in replicas.order:
-        replicas.cluster.start_replica(one)
-    replicas.await_whole(leader)
+    replicas.lead_with_hole(others, number)
     with replicas.consumer() as consumer:
         assert [message.value for message in consumer] == [*VALUES, b"only at the leader"]
+    replicas.await_whole(leader)
+
+
+def test_nobody_gives_up_a_copy_that_another_needs(replicas: Replicas) -> None:
+    """Each has lost another segment. Whoever cut its log would leave fewer copies of the later ones."""
+    for number, broker_id in enumerate(replicas.order):
+        replicas.files(broker_id, "arrow")[number].unlink()
+        replicas.log(broker_id)._state.release()
+    processes = dict(replicas.cluster.replicas)
+    with replicas.consumer() as consumer, pytest.raises(CorruptRecord, match="broker .*is gone"):
+        consumer.poll(TIMEOUT_S)
+    assert replicas.cluster.replicas == processes
+    assert all(sum(bool(replicas.find(one, value)) for one in replicas.order) >= 2 for value in VALUES)
+
+
+def test_the_others_repair_their_logs_from_a_replica_before_it_gives_way(replicas: Replicas) -> None:
+    leader, *others = replicas.order
+    replicas.files(leader, "arrow")[0].unlink()
+    replicas.log(leader)._state.release()
+    for one in others:
+        replicas.damage(one, VALUES[20])
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == VALUES
+    replicas.await_whole(leader)
+
+
+def test_a_start_that_was_lost_is_not_taken_for_deleted_by_who_copies_it(replicas: Replicas) -> None:
+    leader, emptied, whole = replicas.order
+    replicas.empty(emptied)
+    with patch.object(GivingWay, "at", side_effect=BrokerNotAvailable("not yet")):
+        replicas.lead_with_hole([whole], 0)
+        replicas.await_in_sync(3)
+    assert replicas.log(emptied).log_start_offset > 0 == replicas.log(emptied).deleted_below
+    with replicas.consumer() as consumer, pytest.raises(CorruptRecord, match="offset 0"):
+        consumer.poll(TIMEOUT_S)
+    replicas.admin.reassign_partitions({("t", 0): [whole, leader, emptied]})
+    replicas.admin.elect_leaders()
+    eventually(lambda: all(replicas.find(one, VALUES[0]) for one in replicas.order), TIMEOUT_S)
+
+
+def test_a_start_that_all_have_lost_counts_as_deleted(replicas: Replicas) -> None:
+    start = int(replicas.files(0, "arrow")[1].stem)
+    for one in replicas.order:
+        replicas.cluster.stop_replica(one)
+        replicas.files(one, "arrow")[0].unlink()
+    for one in replicas.order:
+        replicas.cluster.start_replica(one)
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == VALUES[start:]

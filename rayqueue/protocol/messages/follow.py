@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+ANYWHERE = 2**63 - 1  # FollowPart.damaged_below
+
 
 class FollowHello(msgspec.Struct, array_like=True):
     """First message of a follower's process on a follow exchange: who it is.
@@ -85,7 +87,7 @@ class FollowPart(msgspec.Struct, array_like=True):
     end: int = -1
     producers: bytes = b""
     file: str = ""
-    damaged_below: int = 2**63 - 1
+    damaged_below: int = ANYWHERE
 
 
 class FollowResponse(msgspec.Struct, array_like=True):

@@ -142,11 +142,20 @@ class FindWrittenResponse(msgspec.Struct, array_like=True):
 
 
 class RepairRequest(msgspec.Struct, array_like=True):
-    """The batch that holds `offset` came damaged from this replica, leader or follower."""
+    """A replica, leader or follower, is to check the batches from `offset` on, and to repair them."""
 
     topic_id: bytes
     partition: int
     offset: int
+
+
+class CheckedLog(msgspec.Struct, array_like=True):
+    """Attributes: next_offset: the log is sound, or deleted, from the offset asked for up to here; that very offset:
+    the log ends there, or before. lacks_records: it is known to have a hole."""
+
+    log_start: int
+    next_offset: int
+    lacks_records: bool
 
 
 class ReadBatchRequest(msgspec.Struct, array_like=True):

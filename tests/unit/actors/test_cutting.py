@@ -71,7 +71,7 @@ class Rig:
         self.assign(OTHER, 5)
 
     def assign(self, leader: int, epoch: int) -> None:
-        self.partition.assign(assignment(leader, epoch), None, self.now_ms, 0)
+        self.partition.assign(assignment(leader, epoch), {}, self.now_ms, 0)
 
     def step(self, event: ev.Event) -> None:
         self.partition.step(event, self.now_ms, 0)

@@ -52,19 +52,19 @@ def filled(directory: Path) -> Log:
 
 def deleted(partition: HostedPartition, offset: int) -> None:
     """A user deletes records."""
-    partition.assign(assignment(ME, 5), None, 0, 0)
+    partition.assign(assignment(ME, 5), {}, 0, 0)
     partition.delete_before(offset, 0, 0)
 
 
 def expired(partition: HostedPartition, offset: int) -> None:
     """All are too old, also those of the active segment."""
-    partition.assign(assignment(ME, 5), None, 0, 0)
+    partition.assign(assignment(ME, 5), {}, 0, 0)
     partition.retain(0, 2 * WEEK_MS, 4 * WEEK_MS)
 
 
 def followed(partition: HostedPartition, offset: int) -> None:
     """The leader has deleted them."""
-    partition.assign(assignment(OTHER, 5), None, 0, 0)
+    partition.assign(assignment(OTHER, 5), {}, 0, 0)
     partition.step(ev.Fed(5, [], [], 4, offset), 0, 0)
 
 
@@ -88,7 +88,7 @@ def test_a_follower_that_cuts_all_it_has_keeps_what_it_knew_of_what_was_deleted_
     filled(tmp_path / "p").close()
     partition = opened(tmp_path / "p")
     deleted(partition, 2)
-    partition.assign(assignment(OTHER, 6), None, 0, 0)
+    partition.assign(assignment(OTHER, 6), {}, 0, 0)
     event = partition.cut(ev.Truncate(2))
     assert isinstance(event, ev.Truncated) and (event.log_start, event.log_end) == (2, 2)
     assert event.producers.check(*FIRST, 2) == Duplicate(0, 1, 1_001)
@@ -107,7 +107,7 @@ def test_what_is_known_of_deleted_batches_outlives_the_snapshots_of_segments_tha
         partition.log.write_snapshot(offset, partition.replica.producers.below(offset).dump())
     deleted(partition, 2)
     partition.log.write_snapshot(7, partition.replica.producers.below(7).dump())
-    partition.assign(assignment(OTHER, 6), None, 0, 0)
+    partition.assign(assignment(OTHER, 6), {}, 0, 0)
     event = partition.cut(ev.Truncate(4))
     assert isinstance(event, ev.Truncated) and (event.log_start, event.log_end) == (2, 4)
     assert event.producers.check(*FIRST, 2) == Duplicate(0, 1, 1_001)

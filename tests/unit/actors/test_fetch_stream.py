@@ -30,11 +30,14 @@ class Partition:
     topic, partition, directory, closed, leading = "t", 0, "d", "", True
 
     def __init__(self) -> None:
-        self.high_watermark = 0
+        self.high_watermark = self.first_offset = 0
         self.replica = SimpleNamespace(leader_epoch=0)
         self.log = SimpleNamespace(log_start_offset=0, generation=0, read=self._read)
         self.reads = self.unwritten_max = 0
         self.exchange: ServerExchange
+
+    def check_held(self, offset: int) -> None:
+        """It has lost nothing."""
 
     def _read(self, offset: int, max_bytes: int, end: int) -> Any:
         self.reads += 1

@@ -39,7 +39,7 @@ class Leader(Rig):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, FastFiles())
-        self.partition.assign(assignment(ME, EPOCH), None, self.now_ms, 0)
+        self.partition.assign(assignment(ME, EPOCH), {}, self.now_ms, 0)
 
     def asked(self, stream: Stream, offset: int = 30) -> None:
         self.partition.step(ev.FollowFrom(OTHER, "2a", EPOCH, offset, 0, stream.number, stream), self.now_ms, 0)
@@ -59,7 +59,7 @@ def test_a_request_over_a_stream_that_has_been_replaced_is_read_late_and_refused
     leader.asked(new)
     leader.asked(old)
     assert (old.said, new.said) == (["NotLeaderOrFollower"], [30])
-    leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
+    leader.partition.assign(assignment(OTHER, EPOCH + 1), {}, leader.now_ms, 0)
     assert (old.said, new.said) == (["NotLeaderOrFollower"], [30, "stop"])
 
 
@@ -69,7 +69,7 @@ def test_the_end_of_a_stream_that_has_been_replaced_is_no_news(leader: Leader) -
     leader.asked(new)
     leader.ended(old)
     assert (old.said, new.said) == ([30, "stop"], [30])
-    leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
+    leader.partition.assign(assignment(OTHER, EPOCH + 1), {}, leader.now_ms, 0)
     assert new.said == [30, "stop"], "it was fed until then"
 
 
@@ -78,5 +78,5 @@ def test_the_end_of_the_present_one_is(leader: Leader) -> None:
     leader.asked(stream)
     leader.ended(stream)
     assert stream.said == [30, "stop"]
-    leader.partition.assign(assignment(OTHER, EPOCH + 1), None, leader.now_ms, 0)
+    leader.partition.assign(assignment(OTHER, EPOCH + 1), {}, leader.now_ms, 0)
     assert stream.said == [30, "stop"], "only once"

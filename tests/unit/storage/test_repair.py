@@ -100,3 +100,16 @@ def test_a_hole_that_was_noted_is_found_by_the_next_start(tmp_path: Path, policy
     log.note_hole(7)
     again = open_log(tmp_path)
     assert again.is_short and again.hole == hole
+
+
+def test_a_lost_start_counts_as_deleted_once_somebody_deletes_it(tmp_path: Path) -> None:
+    log = open_log(tmp_path, segment_bytes=4096)
+    fill(log, 20)
+    log.close()
+    min(tmp_path.glob("*.arrow")).unlink()
+    log = open_log(tmp_path)
+    log.forget_hole()
+    start = log.log_start_offset
+    assert log.deleted_below == 0 < start
+    log.delete_before(start)
+    assert open_log(tmp_path).deleted_below == start and not log.lacks_records

@@ -1,0 +1,110 @@
+"""A replica that lacks records gives way to those that hold them: it notes a hole in its log, and ends its process.
+
+The next process finds the hole as it would a segment lost while it was stopped: it leaves the ISR, cuts its log, and
+copies it again. It takes a new process because a leader counts every ack of the same incarnation, also those for what
+is then cut off. What is cut off may be the last sound copy, so whoever may feed this replica first checks all its log.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from rayqueue.channels.data_channel import DataChannel
+from rayqueue.channels.repair import REPAIR_TIMEOUT_S
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, RayQueueError, StorageError
+from rayqueue.protocol.messages.logs import CheckedLog, RepairRequest
+from rayqueue.protocol.messages.metadata import Endpoint
+
+if TYPE_CHECKING:
+    from rayqueue.actors.replication.hosted_partition import HostedPartition
+
+log = logging.getLogger(__name__)
+
+
+class GivesWay(StorageError):
+    """Why a process ends: one of its logs is to be copied again."""
+
+
+class GivingWay:
+    """One partition's.
+
+    Args:
+        token: the cluster's. end_process: has another process take the place of this one.
+    """
+
+    __slots__ = ("_checked_last", "_end_process", "_token", "_trying")
+
+    def __init__(self, token: str | None, end_process: Callable[[GivesWay], None]) -> None:
+        self._token = token
+        self._end_process = end_process
+        self._trying = threading.Lock()
+        self._checked_last = 0  # where the last attempt stopped: the next one looks there before it reads whole logs
+
+    def look(self, partition: HostedPartition) -> None:
+        """If the log had to go on with a hole, has a thread see whether others can fill it by now. Returns at once."""
+        if partition.log.lacks_records and partition.log.hole is None and partition.peers:
+            threading.Thread(target=self._fill_hole, args=(partition,), name="repair", daemon=True).start()
+
+    def _fill_hole(self, partition: HostedPartition) -> None:
+        try:
+            self.at(partition, partition.log.damaged_below - 1)
+        except RayQueueError as error:
+            log.info("%r goes on without the records that it has lost: %s", partition, error)
+
+    def at(self, partition: HostedPartition, offset: int) -> None:
+        """Gives way, as the log cannot be read at `offset`. It waits for other replicas, so never on the loop.
+
+        Raises:
+            CorruptRecord: the others could not fill the hole. BrokerNotAvailable: that is not known yet.
+            StorageError: the hole cannot be noted.
+        """
+        if not self._trying.acquire(blocking=False):
+            raise BrokerNotAvailable("the other replicas are checking their logs")
+        try:
+            self._check_feeders(partition, offset)
+            partition.log.note_hole(offset)
+            self._end_process(GivesWay(f"{partition.directory} cannot be read at offset {offset}, and is copied again"))
+        except CorruptRecord:
+            self._give_up_start(partition)
+            raise
+        finally:
+            self._trying.release()
+
+    def _check_feeders(self, partition: HostedPartition, offset: int) -> None:
+        peers, own = partition.peers, partition.log
+        feeders = [peers[one] for one in partition.feeders if one in peers]
+        if not feeders:
+            raise BrokerNotAvailable("no other replica is in sync") if peers else CorruptRecord("no other replica")
+        for peer in feeders:
+            found = self._check(partition, peer, offset)
+            if found.lacks_records or found.log_start > offset:  # this one would give way again and again
+                raise CorruptRecord(f"broker {peer.broker_id} lacks records, too")
+            self._check(partition, peer, self._checked_last)
+        for peer in feeders:
+            self._checked_last, end = own.deleted_below, own.log_end_offset
+            while self._checked_last < end:
+                following = self._check(partition, peer, self._checked_last).next_offset
+                if following <= self._checked_last:
+                    break  # its log ends there; it is in sync, so the rest is not committed
+                self._checked_last = following
+
+    def _give_up_start(self, partition: HostedPartition) -> None:
+        """First records that no replica holds any more count as deleted: nobody has to wait for them."""
+        own = partition.log
+        first, start = own.deleted_below, own.log_start_offset
+        starts = (self._check(partition, peer, -1).log_start for peer in partition.peers.values())
+        if first < start and all(one >= start for one in starts):
+            log.error("%r: no replica holds offsets %d to %d any more", partition, first, start - 1)
+            own.accept_start()
+
+    def _check(self, partition: HostedPartition, peer: Endpoint, offset: int) -> CheckedLog:
+        channel = DataChannel(peer.host, peer.port, self._token)
+        request = RepairRequest(partition.topic_id, partition.partition, offset)
+        try:
+            return channel.call("check_log", request, CheckedLog, REPAIR_TIMEOUT_S)
+        except RayQueueError as error:
+            kind = CorruptRecord if isinstance(error, CorruptRecord) else BrokerNotAvailable
+            raise kind(f"broker {peer.broker_id}: {error}") from error
