@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from rayqueue.channels.data_channel import DataChannel
 from rayqueue.channels.repair import REPAIR_TIMEOUT_S
-from rayqueue.errors import BrokerNotAvailable, CorruptRecord, RayQueueError, StorageError
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RayQueueError, StorageError
 from rayqueue.protocol.messages.logs import CheckedLog, RepairRequest
 from rayqueue.protocol.messages.metadata import Endpoint
 
@@ -45,60 +45,68 @@ class GivingWay:
 
     def look(self, partition: HostedPartition) -> None:
         """If the log had to go on with a hole, has a thread see whether others can fill it by now. Returns at once."""
-        if partition.log.lacks_records and partition.log.hole is None and partition.peers:
-            threading.Thread(target=self._fill_hole, args=(partition,), name="repair", daemon=True).start()
+        if partition.log.lacks_records and partition.log.hole is None and not self._trying.locked():
+            try:
+                threading.Thread(target=self._fill_hole, args=(partition,), name="repair", daemon=True).start()
+            except RuntimeError as error:  # too many threads
+                log.warning("%r looks for its lost records later: %s", partition, error)
 
     def _fill_hole(self, partition: HostedPartition) -> None:
         try:
             self.at(partition, partition.log.damaged_below - 1)
         except RayQueueError as error:
-            log.info("%r goes on without the records that it has lost: %s", partition, error)
+            log.debug("%r goes on without the records that it has lost: %s", partition, error)
 
     def at(self, partition: HostedPartition, offset: int) -> None:
         """Gives way, as the log cannot be read at `offset`. It waits for other replicas, so never on the loop.
 
         Raises:
             CorruptRecord: the others could not fill the hole. BrokerNotAvailable: that is not known yet.
-            StorageError: the hole cannot be noted.
+            NotLeaderOrFollower: another thread is at it. StorageError: the hole cannot be noted.
         """
         if not self._trying.acquire(blocking=False):
-            raise BrokerNotAvailable("the other replicas are checking their logs")
+            raise NotLeaderOrFollower(f"{partition!r} is damaged, and waits for the others to check their logs")
         try:
-            self._check_feeders(partition, offset)
+            feeders = _feeders(partition)
+            self._check_feeders(partition, feeders, offset)
+            if feeders != _feeders(partition) or offset < partition.first_offset:  # the check may take minutes
+                raise BrokerNotAvailable("the partition has changed while its logs were checked")
             partition.log.note_hole(offset)
             self._end_process(GivesWay(f"{partition.directory} cannot be read at offset {offset}, and is copied again"))
-        except CorruptRecord:
+        except (CorruptRecord, BrokerNotAvailable):
             self._give_up_start(partition)
             raise
         finally:
             self._trying.release()
 
-    def _check_feeders(self, partition: HostedPartition, offset: int) -> None:
+    def _check_feeders(self, partition: HostedPartition, feeders: list[Endpoint], offset: int) -> None:
         peers, own = partition.peers, partition.log
-        feeders = [peers[one] for one in partition.feeders if one in peers]
         if not feeders:
             raise BrokerNotAvailable("no other replica is in sync") if peers else CorruptRecord("no other replica")
         for peer in feeders:
             found = self._check(partition, peer, offset)
             if found.lacks_records or found.log_start > offset:  # this one would give way again and again
-                raise CorruptRecord(f"broker {peer.broker_id} lacks records, too")
+                raise CorruptRecord(f"broker {peer.broker_id} lacks records, too: if a replica is whole, have it lead")
             self._check(partition, peer, self._checked_last)
         for peer in feeders:
-            self._checked_last, end = own.deleted_below, own.log_end_offset
+            self._checked_last, committed, end = own.deleted_below, partition.high_watermark, own.log_end_offset
             while self._checked_last < end:
                 following = self._check(partition, peer, self._checked_last).next_offset
                 if following <= self._checked_last:
-                    break  # its log ends there; it is in sync, so the rest is not committed
+                    break  # its log ends there
                 self._checked_last = following
+            if self._checked_last < committed:
+                raise BrokerNotAvailable(f"the log of broker {peer.broker_id} ends before what is committed")
 
     def _give_up_start(self, partition: HostedPartition) -> None:
         """First records that no replica holds any more count as deleted: nobody has to wait for them."""
         own = partition.log
         first, start = own.deleted_below, own.log_start_offset
-        starts = (self._check(partition, peer, -1).log_start for peer in partition.peers.values())
-        if first < start and all(one >= start for one in starts):
-            log.error("%r: no replica holds offsets %d to %d any more", partition, first, start - 1)
-            own.accept_start()
+        if first < start:
+            held = min([start, *(self._check(partition, peer, -1).log_start for peer in partition.peers.values())])
+            if first < held:
+                log.error("%r: no replica holds offsets %d to %d any more", partition, first, held - 1)
+                own.give_up(held)
 
     def _check(self, partition: HostedPartition, peer: Endpoint, offset: int) -> CheckedLog:
         channel = DataChannel(peer.host, peer.port, self._token)
@@ -108,3 +116,7 @@ class GivingWay:
         except RayQueueError as error:
             kind = CorruptRecord if isinstance(error, CorruptRecord) else BrokerNotAvailable
             raise kind(f"broker {peer.broker_id}: {error}") from error
+
+
+def _feeders(partition: HostedPartition) -> list[Endpoint]:
+    return [peer for broker_id, peer in partition.peers.items() if broker_id in partition.feeders]

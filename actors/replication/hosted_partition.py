@@ -357,11 +357,11 @@ class HostedPartition:
             self._start_moved(now_ms, wall_ms)
 
     def delete_before(self, offset: int, now_ms: int, wall_ms: int) -> int:
-        """Deletes records before `offset`; the new log start."""
+        """Deletes records before `offset`; the new `first_offset`."""
         self._keep_producers(offset)
-        start = self.log.delete_before(offset)
+        self.log.delete_before(offset)
         self._start_moved(now_ms, wall_ms)
-        return start
+        return self.first_offset
 
     def _keep_producers(self, start: int) -> None:
         """Before records are deleted, keeps what they say of their producers: without it a retry would not be

@@ -107,8 +107,15 @@ def _offset(find: Find, query: OffsetQuery) -> OffsetAnswer:
         return OffsetAnswer(hosted.first_offset, -1)
     if query.timestamp == LATEST_TIMESTAMP:
         return OffsetAnswer(hosted.high_watermark, -1)
-    found = hosted.repair().around(lambda: hosted.log.offset_for_timestamp(query.timestamp, hosted.high_watermark))
+    found = hosted.repair().around(lambda: _first_at(hosted, query.timestamp))
     return OffsetAnswer(-1, -1) if found is None else OffsetAnswer(*found)
+
+
+def _first_at(hosted: HostedPartition, timestamp: int) -> tuple[int, int] | None:
+    found = hosted.log.offset_for_timestamp(timestamp, hosted.high_watermark)
+    if found is not None and found[0] == hosted.log.log_start_offset:  # one that is lost here may be the first
+        hosted.check_held(hosted.first_offset)
+    return found
 
 
 def measure(find: Find, request: MeasureRequest) -> MeasureResponse:

@@ -49,6 +49,7 @@ def find_written(find: Find, request: FindWrittenRequest) -> FindWrittenResponse
 
     def ask(query: WrittenQuery) -> WrittenAnswer:
         hosted = led(find, query)
+        hosted.repair().around(lambda: hosted.check_held(max(query.offset, hosted.first_offset)))
         return from_start(hosted.log, query.offset, lambda start: _search(hosted, query, start))
 
     return FindWrittenResponse(

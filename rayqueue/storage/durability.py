@@ -210,6 +210,12 @@ class Durability:
             self._state.check_online()
             yield
 
+    @contextmanager
+    def noting(self) -> Iterator[None]:
+        """No other checkpoint meanwhile. Unlike `alone` it does not wait for a flush."""
+        with self._checkpoint_lock:
+            yield
+
     def note_cut(self, end: int, start: int, sound: int) -> None:
         """Writes a checkpoint before the log is cut back to `end` (to nothing, where `start` is `end`): nothing from
         `end` on counts as durable any more, and the next generation is noted as by `note_rewrite`. Called `alone`.

@@ -35,8 +35,8 @@ def forget(state: LogState, durability: Durability) -> None:
 
 def inherit(state: LogState, durability: Durability, start: int, end: int) -> None:
     """See `Log.inherit_hole`."""
-    if start < deleted_below(state) <= end:
-        with durability.alone():
+    if state.log_start == state.log_end and start < deleted_below(state) <= end:
+        with durability.noting():
             _accept(state, start, state.log_start)
             durability.note()
 
@@ -47,11 +47,12 @@ def _accept(state: LogState, start: int, end: int) -> None:
     state.damaged_below = max(state.damaged_below, end)
 
 
-def accept_start(state: LogState, durability: Durability) -> None:
-    """See `Log.accept_start`."""
-    if deleted_below(state) < state.log_start:
-        with durability.alone():
-            state.damaged_from = state.log_start
-            if state.damaged_below <= state.log_start:
+def give_up(state: LogState, durability: Durability, offset: int) -> None:
+    """See `Log.give_up`."""
+    offset = min(offset, state.log_start)
+    if deleted_below(state) < offset:
+        with durability.noting():
+            state.damaged_from = max(state.damaged_from, offset)
+            if state.damaged_below <= offset:
                 state.damaged_below = 0
             durability.note()

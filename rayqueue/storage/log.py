@@ -142,13 +142,13 @@ class Log:
         """Below it records were deleted on purpose: the log's start, unless that lies in or at an accepted hole."""
         return holes.deleted_below(self._state)
 
-    def accept_start(self) -> None:
-        """What was lost below the log's start counts as deleted from now on. Raises: as `flush`."""
-        holes.accept_start(self._state, self._durability)
+    def give_up(self, offset: int) -> None:
+        """What was lost below both `offset` and the log's start counts as deleted from now on. Raises: as `flush`."""
+        holes.give_up(self._state, self._durability, offset)
 
     def inherit_hole(self, start: int, end: int) -> None:
-        """The leader lacks records between these offsets: if this log starts there, what is before it was lost, and not
-        deleted. Raises: as `flush`."""
+        """The leader lacks records between these offsets: if this log was emptied to start there, what is before it was
+        lost, and not deleted. Raises: as `flush`."""
         holes.inherit(self._state, self._durability, start, end)
 
     def note_hole(self, offset: int) -> None:
@@ -336,7 +336,7 @@ class Log:
             if before is not None:
                 before(end)
             self._durability.move_start(end)
-            self.accept_start()
+            self.give_up(end)
         if state.segments and retention.wants_roll(state.segments[-1], self._config, now_ms):
             state.close_active()
         if not state.used:
@@ -360,8 +360,7 @@ class Log:
             raise OffsetOutOfRange(f"cannot delete up to offset {offset}: the log ends at {state.log_end}")
         if offset > state.log_start:
             self._durability.move_start(offset)
-        if offset == state.log_start:
-            self.accept_start()
+        self.give_up(offset)
         return state.log_start
 
     def truncate(self, offset: int) -> int:

@@ -284,6 +284,8 @@ def test_a_start_that_was_lost_is_not_taken_for_deleted_by_who_copies_it(replica
     assert replicas.log(emptied).log_start_offset > 0 == replicas.log(emptied).deleted_below
     with replicas.consumer() as consumer, pytest.raises(CorruptRecord, match="offset 0"):
         consumer.poll(TIMEOUT_S)
+    with replicas.consumer() as consumer, pytest.raises(CorruptRecord, match="has lost the offsets"):
+        consumer.offsets_for_times([rayqueue.TopicPartition("t", 0, 1_001)])
     replicas.admin.reassign_partitions({("t", 0): [whole, leader, emptied]})
     replicas.admin.elect_leaders()
     eventually(lambda: all(replicas.find(one, VALUES[0]) for one in replicas.order), TIMEOUT_S)
@@ -298,3 +300,16 @@ def test_a_start_that_all_have_lost_counts_as_deleted(replicas: Replicas) -> Non
         replicas.cluster.start_replica(one)
     with replicas.consumer() as consumer:
         assert [message.value for message in consumer] == VALUES[start:]
+
+
+def test_a_check_of_replicas_that_are_in_sync_no_more_counts_for_nothing(replicas: Replicas) -> None:
+    leader, follower, _ = replicas.order
+    (partition,) = replicas.cluster.replicas[leader, 0]._table
+
+    def meanwhile(*_: object) -> None:
+        replicas.cluster.stop_replica(follower)
+        eventually(lambda: follower not in partition.feeders, TIMEOUT_S)
+
+    with patch.object(GivingWay, "_check_feeders", meanwhile), pytest.raises(BrokerNotAvailable, match="has changed"):
+        partition.giving_way.at(partition, 3)
+    assert partition.log.hole is None

@@ -111,5 +111,18 @@ def test_a_lost_start_counts_as_deleted_once_somebody_deletes_it(tmp_path: Path)
     log.forget_hole()
     start = log.log_start_offset
     assert log.deleted_below == 0 < start
+    log.delete_before(2)
+    assert open_log(tmp_path).deleted_below == 2
     log.delete_before(start)
     assert open_log(tmp_path).deleted_below == start and not log.lacks_records
+
+
+def test_only_a_log_that_was_emptied_inherits_its_leaders_hole(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    fill(log, 20)
+    log.delete_before(5)
+    log.inherit_hole(0, 10)
+    assert not log.lacks_records
+    log.reset(10)
+    log.inherit_hole(0, 10)
+    assert log.lacks_records and log.deleted_below == 0
