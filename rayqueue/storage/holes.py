@@ -11,6 +11,11 @@ def deleted_below(state: LogState) -> int:
     return min(state.damaged_from, state.log_start) if state.log_start <= state.damaged_below else state.log_start
 
 
+def has_accepted(state: LogState) -> bool:
+    """Whether a hole that nobody could fill lies in the log, or ends at its start."""
+    return state.damaged_below >= max(1, state.log_start)
+
+
 def note(state: LogState, durability: Durability, start: int, end: int) -> None:
     """See `Log.note_hole`."""
     with durability.alone():
@@ -42,8 +47,7 @@ def inherit(state: LogState, durability: Durability, start: int, end: int) -> No
 
 
 def _accept(state: LogState, start: int, end: int) -> None:
-    is_known = state.damaged_below >= max(1, state.log_start)
-    state.damaged_from = min(state.damaged_from, start) if is_known else start
+    state.damaged_from = min(state.damaged_from, start) if has_accepted(state) else start
     state.damaged_below = max(state.damaged_below, end)
 
 

@@ -135,7 +135,7 @@ class Log:
     def lacks_records(self) -> bool:
         """Whether there is a hole, new or accepted: of logs that end alike, one without should lead.
         One that ends at the log's start counts: a log that has lost its first segments starts after them."""
-        return self.hole is not None or self.damaged_below >= max(1, self.log_start_offset)
+        return self.hole is not None or holes.has_accepted(self._state)
 
     @property
     def deleted_below(self) -> int:

@@ -6,7 +6,6 @@ batches' largest timestamps, not by a binary search.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterator
 
 import numpy as np
@@ -20,7 +19,7 @@ from rayqueue.protocol.sparse import OFFSET_COLUMN, offsets_of
 from rayqueue.storage.durability import Durability
 from rayqueue.storage.measuring import Marks, measure
 from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, IndexDamaged, LogSlice
-from rayqueue.storage.segment import Segment
+from rayqueue.storage.segment import Segment, segment_row
 from rayqueue.storage.state import LogState
 
 
@@ -73,7 +72,7 @@ class Lookup:
         segments = self._state.segments
         row = len(segments) - 1
         if row >= 0 and offset < segments[row].base_offset:
-            row = bisect_right(segments, offset, key=_base_offset) - 1
+            row = segment_row(segments, offset)
         if row < 0:  # deleted since the caller looked at the log start
             raise OffsetOutOfRange(f"offset {offset} was deleted; the log starts at {self._state.log_start}")
         segment = segments[row]
@@ -171,7 +170,3 @@ class Lookup:
                 yield entries[segment.view().row_of(offset, len(entries)) :]
             except OSError as error:
                 raise StorageError(f"cannot read the log in {state.directory}: {error}") from error
-
-
-def _base_offset(segment: Segment) -> int:
-    return segment.base_offset

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from bisect import bisect_right
 
 import numpy as np
 import pyarrow as pa
@@ -20,7 +19,7 @@ from rayqueue.protocol.batches import check_crc
 from rayqueue.protocol.index_entries import batch_header
 from rayqueue.storage.durability import Durability
 from rayqueue.storage.reader import DATA_SUFFIX, LogSlice
-from rayqueue.storage.segment import Segment
+from rayqueue.storage.segment import Segment, segment_row
 from rayqueue.storage.state import LogState
 
 
@@ -86,7 +85,7 @@ def restore(state: LogState, durability: Durability, entry: np.void, message: by
 def _holder(state: LogState, entry: np.void) -> Segment | None:
     """The segment that has this very entry; None: it was deleted, cut off or compacted since it was read."""
     offset, segments = int(entry["base_offset"]), state.segments
-    row = bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
+    row = segment_row(segments, offset)
     if row < 0:
         return None
     entries = segments[row].entries()

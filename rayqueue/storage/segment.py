@@ -30,6 +30,7 @@ to. What failed to be written is cut off again before anybody can have read it.
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_right
 from collections.abc import Sequence
 
 import numpy as np
@@ -321,3 +322,8 @@ class Segment:
         self.removed = True
         self._files.remove(self.path(DATA_SUFFIX))
         self._files.remove(self.path(INDEX_SUFFIX))
+
+
+def segment_row(segments: Sequence[Segment], offset: int) -> int:
+    """The row of the last of these ascending segments that begins at or before `offset`; -1: none does."""
+    return bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1

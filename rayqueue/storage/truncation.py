@@ -14,15 +14,13 @@ In any other order recovery would find an index, or a segment, of records that a
 
 from __future__ import annotations
 
-from bisect import bisect_right
-
 from rayqueue.errors import StorageError
 from rayqueue.protocol.index_entries import Entries
 from rayqueue.storage import snapshots
 from rayqueue.storage.durability import Durability
 from rayqueue.storage.files import PASSING, write_beside
 from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, Extent
-from rayqueue.storage.segment import Segment
+from rayqueue.storage.segment import Segment, segment_row
 from rayqueue.storage.state import LogState
 
 
@@ -31,7 +29,7 @@ def truncate(state: LogState, durability: Durability, offset: int) -> None:
     with state.cleaning.halted(), durability.alone():
         if offset >= state.log_end:
             return
-        row = bisect_right(state.segments, offset, key=lambda segment: segment.base_offset) - 1
+        row = segment_row(state.segments, offset)
         if row < 0:
             _empty(state, durability, offset, sound=-1)
             return
