@@ -77,7 +77,9 @@ class Links:
         return {"listen.host": LISTEN_HOST, "advertised.host": ADVERTISED_HOST, "port": self.port}
 
     def close(self) -> None:
-        """Ends all connections."""
+        """Ends all connections. May be called again."""
+        if self._closed.is_set():
+            return
         self._closed.set()
         self._wake.send(b"x")
         self._thread.join(5)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import sys
@@ -30,10 +31,11 @@ def links() -> Iterator[Links]:
 def echo(links: Links) -> Iterator[int]:
     """A server that sends back what it gets until the client ends its side; its port."""
     server = socket.create_server((LISTEN_HOST, links.port))
-    server.settimeout(WAIT_S)
+    serving: list[threading.Thread] = []
 
     def serve(one: socket.socket) -> None:
-        with one:
+        # A test may end before an echo was read, and to close a socket with unread bytes resets the connection.
+        with one, contextlib.suppress(ConnectionResetError, BrokenPipeError):
             while data := one.recv(65536):
                 one.sendall(data)
 
@@ -43,12 +45,19 @@ def echo(links: Links) -> Iterator[int]:
                 one, _ = server.accept()
             except OSError:
                 return  # closed: the test is over
-            threading.Thread(target=serve, args=(one,), daemon=True).start()
+            serving.append(threading.Thread(target=serve, args=(one,), daemon=True))
+            serving[-1].start()
 
-    threading.Thread(target=accept, daemon=True).start()
+    accepting = threading.Thread(target=accept, daemon=True)
+    accepting.start()
     yield links.port
     server.shutdown(socket.SHUT_RDWR)
+    accepting.join(WAIT_S)
     server.close()
+    links.close()
+    for thread in serving:  # what goes wrong in one is this test's failure, not the next one's
+        thread.join(WAIT_S)
+        assert not thread.is_alive()
 
 
 def connect(port: int) -> socket.socket:
