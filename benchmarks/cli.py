@@ -24,7 +24,7 @@ from benchmarks.peers import PEERS
 from benchmarks.workloads import TITLES, WORKLOADS
 
 USAGE = 2
-WIDTH = 160  # of tables that go into a file or a pipe
+WIDTH = 200  # of tables that go into a file or a pipe
 NONE = "none"
 ALIASES = {"ray_queue": "ray.util.queue"}  # by the file's name too
 OUT = Path("build/benchmarks")

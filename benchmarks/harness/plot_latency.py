@@ -54,7 +54,7 @@ def panels_of(results: dict[str, Any]) -> dict[str, dict[str, list[dict[str, Any
     for workload, more in (("w4", ""), ("w6", ", three replicas")):
         outcome = outcome_of(results, workload)
         for rate, sides in (outcome["settings"].get("rounds") or {}).items() if outcome else ():
-            panels[f"{rate.removesuffix('/s')} records/s{more}"] = sides
+            panels[f"{rate.replace('/s', ' records/s')}{more}"] = sides
     return panels
 
 

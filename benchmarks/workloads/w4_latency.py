@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
 from typing import Any, TypeAlias
 
 from benchmarks.goals import GOALS, Goal
@@ -67,15 +68,17 @@ class Rate:
     Attributes:
         per_s: records a second.
         goals: of the ratios to Kafka's, by percentile; without any it is shown, in fewer and shorter rounds.
+        partitions: of the topic; each producer spreads the records over them as it does by default.
     """
 
     per_s: int
     goals: dict[str, Goal] = field(default_factory=dict, hash=False)
+    partitions: int = 1
 
     @property
     def name(self) -> str:
         """As the table has it."""
-        return f"{self.per_s:,}/s"
+        return f"{self.per_s:,}/s" + (f" to {self.partitions} partitions" if self.partitions > 1 else "")
 
     def repeats(self, repeats: int) -> int:
         """Measured rounds."""
@@ -98,10 +101,11 @@ class Lane:
     bench: Bench
     system: System
     stack: contextlib.ExitStack
+    partitions: int = 1
     receiver_tuning: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._topic = self.stack.enter_context(self.system.topic())
+        self._topic = self.stack.enter_context(self.system.topic(self.partitions))
         self._receiver = self._load("receiver", self.receiver_tuning)
         self._senders: dict[str, Load] = {}
 
@@ -162,24 +166,25 @@ def run(bench: Bench) -> Outcome:
 def measure(bench: Bench, outcome: Outcome, rates: Sequence[Rate]) -> None:
     """Measures these rates."""
     outcome.settings |= {"best": {}, "sweeps": {}, "rounds": {}, "also_measured": {}}
-    with contextlib.ExitStack() as stack:
-        compared = [system for name in COMPARED if (system := bench.find(name, *ROLES))]
-        lanes = {system.name: Lane(bench, system, stack) for system in compared}
-        lanes[STREAMED] = Lane(bench, bench.rayqueue, stack, {"mapped_reads": False})
-        for name, lane in lanes.items():
-            bench.say(f"{outcome.workload}: warming {name} with {WARMING_RATE:,} records/s")
-            lane.round(DEFAULT, WARMING_RATE, WARMING * bench.scale.seconds)
-        for rate in rates:
-            found = _measure(bench, outcome, lanes, rate)
-            if rate.per_s == OTHERS_RATE:
-                found.shown |= _others(bench, rate)
-            _figures(outcome, rate, found)
+    compared = [system for name in COMPARED if (system := bench.find(name, *ROLES))]
+    for partitions, of_topic in groupby(rates, lambda rate: rate.partitions):
+        with contextlib.ExitStack() as stack:
+            lanes = {system.name: Lane(bench, system, stack, partitions) for system in compared}
+            lanes[STREAMED] = Lane(bench, bench.rayqueue, stack, partitions, {"mapped_reads": False})
+            for name, lane in lanes.items():
+                bench.say(f"{outcome.workload}: warming {name} with {WARMING_RATE:,} records/s")
+                lane.round(DEFAULT, WARMING_RATE, WARMING * bench.scale.seconds)
+            for rate in of_topic:
+                found = _measure(bench, outcome, lanes, rate)
+                if (rate.per_s, partitions) == (OTHERS_RATE, 1):
+                    found.shown |= _others(bench, rate)
+                _figures(outcome, rate, found)
     outcome.notes.append(
         "from the moment a record should have been sent to the moment poll() returned it; rayqueue's receiver reads "
         "mapped unless it says streamed; each side at its best linger, which may be one for p50 and another for p99; "
         "a p99 is that of all its rounds together"
     )
-    if "kafka" not in lanes:
+    if not bench.find("kafka", *ROLES):
         outcome.notes.append("no ratios: Kafka was not started")
     outcome.notes += _troubles(outcome.settings["rounds"])
 

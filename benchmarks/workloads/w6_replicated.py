@@ -23,6 +23,8 @@ RATES = (
     w4_latency.Rate(100),
     w4_latency.Rate(1_000, {key: GOALS[f"{key}_rf3"] for key in w4_latency.KEYS}),
     w4_latency.Rate(10_000),
+    # As most topics are: every broker leads some partitions, and follows the others.
+    w4_latency.Rate(1_000, partitions=12),
 )
 
 
