@@ -27,7 +27,7 @@ from rayqueue.errors import RayQueueError, UnknownTopicOrPartition
 
 log = logging.getLogger("rayqueue.producer")
 
-# With no linger, records that are close behind each other wait for the answer to the first, but no longer than this.
+# With no linger, records that are close behind each other wait for the answers that are owed, but no longer.
 GATHER_MS = 25.0
 
 
@@ -92,15 +92,16 @@ class Sender:
     def send_now(self) -> None:
         """Has a record sent that opened a chunk.
 
-        If nothing is on its way, the calling thread sends it: that saves waking the sender thread. If one server owes
-        an answer, the record waits for that answer, `GATHER_MS` at most, and leaves with all that gathers meanwhile.
+        If nothing is on its way, the calling thread sends it: that saves waking the sender thread. While servers owe
+        answers, the record waits for the last of them, `GATHER_MS` at most, and leaves with all that gathers meanwhile:
+        sent at once, records would fill every server's window with requests of one record each, and queue there.
         Otherwise the sender thread sends it.
         """
         owing, quiet = self._transport.owing()
         # While answers are owed, the sender thread sleeps for `GATHER_MS` at most. If another thread sent the request
         # while it slept, it may sleep longer, and has to be woken.
         bounded = self._awake or self._sleeps_until <= now_ms() + GATHER_MS
-        if owing == 1 and bounded and not self._accumulator.closed:
+        if owing and bounded and not self._accumulator.closed:
             return
         if quiet and not self._backlog:
             self._step_here()
@@ -126,7 +127,7 @@ class Sender:
         if (closed or self._backlog) and self._transport.is_direct():
             self._step_here()
             return False
-        gathering = self._config.linger_ms == 0 and owing == 1 and not closed
+        gathering = self._config.linger_ms == 0 and owing > 0 and not closed
         if more or self._backlog or (self._accumulator.pending and not gathering):
             return True
         return deadline is not None and deadline < self._sleeps_until

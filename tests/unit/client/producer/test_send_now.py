@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
@@ -108,6 +109,19 @@ def test_while_one_is_unanswered_the_others_gather(
     assert [future.result(WAIT_S).offset for future in others] == [2, 3, 4, 5, 6]
     assert [request.batches[0].record_count for _, request, _ in cluster.requests] == [1, 1, 5]
     assert [thread is threading.current_thread() for thread in senders[-2:]] == [True, False]
+
+
+@pytest.mark.parametrize("owing", [1, 2, 3])
+def test_records_gather_until_the_last_server_has_answered(owing: int) -> None:
+    buffer, transport = Mock(), Mock()
+    buffer.accumulator.closed, buffer.accumulator.pending = False, True
+    transport.owing.return_value = owing, False
+    sender = Sender(Mock(linger_ms=0), buffer, transport, Mock())
+    sender._awake = True
+    sender.send_now()
+    assert not buffer.bell.ring.called and not transport.offer.called
+    wakes = [transport.on_answer(left, False, None) for left in reversed(range(owing))]
+    assert wakes == [False] * (owing - 1) + [True]
 
 
 def test_a_full_chunk_waits_for_no_answer(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
