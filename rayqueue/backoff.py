@@ -1,4 +1,4 @@
-"""How long to wait before trying again: twice as long each time, up to a bound."""
+"""How long to wait: before trying again (twice as long each time, up to a bound), and for the first deadline."""
 
 from __future__ import annotations
 
@@ -13,3 +13,8 @@ _DOUBLINGS_MAX = 32
 def doubled(first: Duration, times: int, most: Duration) -> Duration:
     """`first`, doubled so many times, but no more than `most`; in their unit."""
     return min(most, first * (1 << min(times, _DOUBLINGS_MAX)))
+
+
+def earlier(one_ms: int | None, other_ms: int | None) -> int | None:
+    """The earlier of two deadlines; None is never."""
+    return one_ms if other_ms is None or (one_ms is not None and one_ms < other_ms) else other_ms

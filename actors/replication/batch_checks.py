@@ -20,6 +20,9 @@ from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
 FEW_TIMES = 64  # up to so many, Python finds the least and the greatest sooner than NumPy is ready to
+_OFFSET_TYPES = {kind.id: np.dtype(np.int32) for kind in (pa.binary(), pa.string())} | {
+    kind.id: np.dtype(np.int64) for kind in (pa.large_binary(), pa.large_string())
+}
 
 
 class BatchChecks:
@@ -111,16 +114,19 @@ class BatchChecks:
 
 def _check_records(table: pa.RecordBatch, limit: int) -> None:
     """Finds a record above the limit: exactly for binary columns, by the average for nested ones."""
-    sizes = np.zeros(table.num_rows, np.int64)
+    fixed, lengths = 0, []
     for column in table.columns:
-        kind = column.type
-        if pa.types.is_binary(kind) or pa.types.is_string(kind):
-            sizes += np.diff(np.frombuffer(column.buffers()[1], np.int32, len(column) + 1, column.offset * 4))
-        elif pa.types.is_large_binary(kind) or pa.types.is_large_string(kind):
-            sizes += np.diff(np.frombuffer(column.buffers()[1], np.int64, len(column) + 1, column.offset * 8))
-        else:
-            sizes += column.nbytes // len(column)
-    largest = int(sizes.max())
+        width = _OFFSET_TYPES.get(column.type.id)
+        if width is None:
+            fixed += column.nbytes // len(column)
+            continue
+        ends = np.frombuffer(column.buffers()[1], width, len(column) + 1, column.offset * width.itemsize)
+        if ends[0] != ends[-1]:
+            lengths.append(ends[1:] - ends[:-1])
+    # The longest values of all columns together are nearly always below the limit: then no record's need be added up.
+    if fixed + sum(int(of_column.max()) for of_column in lengths) <= limit:
+        return
+    largest = fixed + int(np.sum(lengths, axis=0, dtype=np.int64).max())
     if largest > limit:
         raise RecordTooLarge(
             f"a record of {largest} bytes is above the topic's max.message.bytes ({limit}): raise it with "

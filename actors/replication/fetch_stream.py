@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from rayqueue.actors.replication.push_stream import FEW_RECORDS, PushStream, Subscription
+from rayqueue.actors.replication.turn_end import Defer
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import (
     FencedLeaderEpoch,
@@ -49,7 +50,7 @@ class FetchStream(PushStream[FetchSubscription]):
         exchange: the stream.
         find: the partition that is hosted here by id and number; raises when there is none.
         listen, unlisten: add and remove a listener of a partition (run on the loop).
-        max_bytes: largest push.
+        max_bytes, defer: see `PushStream`.
     """
 
     def __init__(
@@ -59,8 +60,9 @@ class FetchStream(PushStream[FetchSubscription]):
         listen: Callable[[HostedPartition, Callable[[HostedPartition], None]], None],
         unlisten: Callable[[HostedPartition, Callable[[HostedPartition], None]], None],
         max_bytes: int,
+        defer: Defer,
     ) -> None:
-        super().__init__(exchange, max_bytes)
+        super().__init__(exchange, max_bytes, defer)
         self._find = find
         self._listen = listen
         self._unlisten = unlisten

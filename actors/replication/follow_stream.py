@@ -10,12 +10,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.actors.replication.feed_throttle import FeedThrottle
-from rayqueue.actors.replication.push_stream import FEW_RECORDS, SMALL_BYTES, PushStream, Subscription
+from rayqueue.actors.replication.push_stream import FEW_RECORDS, MAX_PARTS, SMALL_BYTES, PushStream, Subscription
+from rayqueue.actors.replication.turn_end import Defer
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol import codec
@@ -41,11 +43,13 @@ class FeedSubscription(Subscription):
     stream: FollowStream = field(kw_only=True)
 
 
-class FromFollower(NamedTuple):
-    """What a follower says to a partition, for the loop."""
+class FromFollower(msgspec.Struct, frozen=True):
+    """What a follower says, and to which partitions, for one turn of the loop."""
 
-    partition: HostedPartition
-    event: ev.FollowFrom | ev.FollowAcked | ev.FollowEnded
+    events: list[tuple[HostedPartition, ev.FollowFrom | ev.FollowAcked | ev.FollowEnded]]
+
+
+Written = list[tuple[FeedSubscription, "FreshBatches"]]
 
 
 class FollowStream(PushStream[FeedSubscription]):
@@ -55,7 +59,7 @@ class FollowStream(PushStream[FeedSubscription]):
         exchange: the stream.
         find: the partition that is hosted here by id and number; raises when there is none.
         submit: gives news to the loop.
-        max_bytes: largest push.
+        max_bytes, defer: see `PushStream`.
         throttle: the process's, for followers that are being added.
     """
 
@@ -65,9 +69,11 @@ class FollowStream(PushStream[FeedSubscription]):
         find: Callable[[bytes, int], HostedPartition],
         submit: Callable[[FromFollower], None],
         max_bytes: int,
+        defer: Defer,
         throttle: FeedThrottle,
     ) -> None:
-        super().__init__(exchange, max_bytes)
+        super().__init__(exchange, max_bytes, defer)
+        self._fresh: Written = []  # of this turn; belongs to the loop
         self._throttle = throttle
         self._find = find
         self._submit = submit
@@ -98,13 +104,16 @@ class FollowStream(PushStream[FeedSubscription]):
 
     def _take(self, request: FollowRequest) -> None:
         self._take_credit(request.credit)
+        acks = FromFollower([])
+        follower, incarnation = self._hello.broker_id, self._hello.incarnation
         for ack in request.acks:
             subscription = self._subscriptions.get(ack.subscription)
             if subscription is not None:
                 subscription.watched = ack.watched
-                follower, incarnation = self._hello.broker_id, self._hello.incarnation
                 event = ev.FollowAcked(follower, incarnation, ack.leader_epoch, ack.end, ack.log_start)
-                self._submit(FromFollower(subscription.partition, event))
+                acks.events.append((subscription.partition, event))
+        if acks.events:
+            self._submit(acks)
         for gone in request.remove:
             subscription = self._subscriptions.pop(gone, None)
             if subscription is not None:
@@ -127,12 +136,12 @@ class FollowStream(PushStream[FeedSubscription]):
         event = ev.FollowFrom(
             who.broker_id, who.incarnation, epoch, wanted.offset, wanted.last_epoch, who.number, subscription
         )
-        self._submit(FromFollower(partition, event))
+        self._submit(FromFollower([(partition, event)]))
 
     def _end(self, subscription: FeedSubscription) -> None:
         subscription.ended = True
         event = ev.FollowEnded(self._hello.broker_id, subscription)
-        self._submit(FromFollower(subscription.partition, event))
+        self._submit(FromFollower([(subscription.partition, event)]))
 
     # --- what the machine says (the loop) ---------------------------------------------------------------------------
 
@@ -184,34 +193,59 @@ class FollowStream(PushStream[FeedSubscription]):
         return subscription.partition.log.active_file(offset)[0] if self.reads_files else ""
 
     def on_written(self, subscription: FeedSubscription, fresh: FreshBatches | None) -> None:
-        """The partition has been written to. fresh: what was written, if it is little."""
-        if fresh is None or not self._push_fresh(subscription, fresh):
+        """The partition has been written to, which happens once in a turn. fresh: what was written, if it is little."""
+        if fresh is None:
             self.on_news(subscription)
-        elif self._has_news():  # another thread found this one pushing, and left its news to it
+        else:
+            self._fresh.append((subscription, fresh))
+            self._defer(self._push_fresh)
+
+    def _push_fresh(self) -> None:
+        """Pushes what the turn has written, in one message as far as it goes; for the rest the log is read."""
+        written, self._fresh = self._fresh, []
+        if self._exchange.idle and self._pushing.acquire(blocking=False):
+            try:
+                written = self._send_fresh(written)
+            finally:
+                self._pushing.release()
+        for subscription, _ in written:
+            self.on_news(subscription)
+        if self._has_news():  # another thread may have found this one pushing, and left its news to it
             self._push_soon(few=True)
 
-    def _push_fresh(self, subscription: FeedSubscription, fresh: FreshBatches) -> bool:
-        """Pushes what was written to a follower that has been fed all before it; else the log is read."""
-        if (fresh.file and not self.reads_files) or not self._exchange.idle:
-            return False
-        if not self._pushing.acquire(blocking=False):
-            return False
-        try:
-            partition, size = subscription.partition, fresh.size
-            if subscription.offset != fresh.base_offset or subscription.ended or self._credit < size:
-                return False
-            if self._throttle.allowance((partition.topic_id, partition.partition), self._hello.broker_id) is not None:
-                return False
-            subscription.offset = fresh.next_offset
-            self._add_credit(-size)
+    def _send_fresh(self, written: Written) -> Written:
+        """Sends those that may go as they are; returns the others."""
+        left: Written = []
+        with_rows: list[FollowPart] = []
+        in_files: list[FollowPart] = []
+        rows: list[pa.Buffer] = []
+        for subscription, fresh in written:
+            if len(with_rows) + len(in_files) >= MAX_PARTS or not self._continues(subscription, fresh):
+                left.append((subscription, fresh))
+                continue
+            partition, epoch = subscription.partition, subscription.leader_epoch
+            end = subscription.offset = fresh.next_offset
+            self._add_credit(-fresh.size)
             high_watermark, start = subscription.told = partition.high_watermark, partition.log.deleted_below
-            epoch, end = subscription.leader_epoch, fresh.next_offset
             part = FollowPart(subscription.id, epoch, high_watermark, start, end, fresh.entries, file=fresh.file)
             part.damaged_below = partition.log.damaged_below
-            self._exchange.send(self._encode([part]), None if fresh.row is None else [fresh.row])
-            return True
-        finally:
-            self._pushing.release()
+            if fresh.row is None:
+                in_files.append(part)
+            else:
+                with_rows.append(part)
+                rows.append(fresh.row)
+        if with_rows or in_files:
+            self._exchange.send(self._encode(with_rows + in_files), rows)
+        return left
+
+    def _continues(self, subscription: FeedSubscription, fresh: FreshBatches) -> bool:
+        """Whether the follower has been fed all before these batches, and may be fed them now."""
+        if subscription.offset != fresh.base_offset or subscription.ended or self._credit < fresh.size:
+            return False
+        if fresh.file and not self.reads_files:
+            return False
+        partition = subscription.partition
+        return self._throttle.allowance((partition.topic_id, partition.partition), self._hello.broker_id) is None
 
     # --- pushing (any thread, one at a time) ------------------------------------------------------------------------
 

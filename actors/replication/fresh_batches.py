@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.actors.replication.leader_link import FedBatch
@@ -11,10 +12,11 @@ from rayqueue.actors.replication.push_stream import SMALL_BYTES
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.index_entries import pack_entry
 from rayqueue.protocol.ipc import build_header
+from rayqueue.storage.files import Piece
 from rayqueue.storage.log import Log, LogBatch
 
 
-class FreshBatches(NamedTuple):
+class FreshBatches(msgspec.Struct, frozen=True, gc=False):
     """Batches that stand at the end of the log, back to back.
 
     Attributes:
@@ -39,8 +41,10 @@ def fresh_batches(batches: list[LogBatch], log: Log | None) -> FreshBatches | No
     Args:
         log: where they are, if there are followers that read its file.
     """
-    sizes = [len(header) + body.size for _, header, body in batches]
-    size, file, position = sum(sizes), "", 0
+    pieces: list[Piece] = []
+    for _, header, body in batches:
+        pieces += header, body
+    size, file, position = sum(map(len, pieces)), "", 0
     if size > SMALL_BYTES:
         if log is not None:
             file, position = log.active_file(batches[0].entry.base_offset)
@@ -48,10 +52,11 @@ def fresh_batches(batches: list[LogBatch], log: Log | None) -> FreshBatches | No
             return None
         position -= size
     entries: list[bytes] = []
-    for (entry, header, _), length in zip(batches, sizes, strict=True):
+    for entry, header, body in batches:
+        length = len(header) + body.size
         entries.append(pack_entry(entry, position, length, len(header)))
         position += length
-    row = None if file else pa.py_buffer(b"".join([piece for _, *message in batches for piece in message]))
+    row = None if file else pa.py_buffer(b"".join(pieces))
     ends = batches[0].entry.base_offset, batches[-1].entry.last_offset + 1
     return FreshBatches(*ends, b"".join(entries), size, row, file)
 

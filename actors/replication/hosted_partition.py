@@ -161,7 +161,7 @@ class HostedPartition:
         # Set before the effects, which tell consumers: this replica must not announce another leader's epoch.
         self.leading = self.replica.leading
         self._perform(effects, now_ms, wall_ms)
-        self._hands.timed(self)
+        self._hands.deadlines.stepped.add(self)
         if self.replica.leader_epoch != leader_epoch:
             self.notify()
 

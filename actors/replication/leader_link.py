@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -52,14 +52,14 @@ MISSED_MAX = 5
 AGAIN_MS = 20  # a leader that does not read is tried again after so long
 
 
-class FedBatch(NamedTuple):
+class FedBatch(msgspec.Struct, frozen=True, gc=False):
     """A batch as it stands in the leader's log: the machine's `ref`."""
 
     header: bytes
     body: pa.Buffer
 
 
-class FromLeader(NamedTuple):
+class FromLeader(msgspec.Struct, frozen=True):
     """What its leader says to a partition, for the loop. credit: bytes to give back once it is written."""
 
     partition: HostedPartition

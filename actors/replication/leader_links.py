@@ -22,9 +22,13 @@ class LeaderLinks:
     Args:
         hello: who we are. token: the cluster's.
         submit: gives what came on a link to the loop.
+
+    Attributes:
+        unsent: a leader does not read: `flush` is to be called again soon.
     """
 
     def __init__(self, hello: FollowHello, token: str | None, submit: Callable[[list[FromLeader]], None]) -> None:
+        self.unsent = False
         self._hello = hello
         self._token = token
         self._submit = submit
@@ -69,17 +73,14 @@ class LeaderLinks:
 
     def flush(self) -> None:
         """Sends what the turn has said, and ends links that nothing needs."""
+        self.unsent = False
         for leader, link in list(self._links.items()):
             if link.idle:
                 del self._links[leader]
                 link.close()
             else:
                 link.flush()
-
-    @property
-    def unsent(self) -> bool:
-        """A leader does not read: `flush` is to be called again soon."""
-        return any(link.unsent for link in self._links.values())
+                self.unsent |= link.unsent
 
     def close(self) -> None:
         """Ends all."""

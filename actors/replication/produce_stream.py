@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from rayqueue.actors.replication.turn_end import Defer
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import ProtocolError, RayQueueError
 from rayqueue.protocol import codec
@@ -160,6 +161,7 @@ class ProduceStream:
         exchange: the stream.
         find: the partition that leads here by id and number; raises when there is none.
         post: gives a request to the loop's thread. submit: the same, or handles it at once on the caller's.
+        defer: to the end of the loop's turn.
         budget: shared by all streams of the actor.
         max_in_flight: requests taken before answers.
     """
@@ -170,6 +172,7 @@ class ProduceStream:
         find: Callable[[bytes, int], HostedPartition],
         post: Callable[[Request], None],
         submit: Callable[[Request], None],
+        defer: Defer,
         budget: ByteBudget,
         max_in_flight: int,
     ) -> None:
@@ -177,6 +180,7 @@ class ProduceStream:
         self._find = find
         self._post = post
         self._submit = submit
+        self._defer = defer
         self.budget = budget
         self._window = Window(max_in_flight)
         self._order: deque[Request] = deque()  # posted, in the order of the stream; popped by the loop
@@ -241,7 +245,11 @@ class ProduceStream:
         return Item(request, index, batch, partition, message, body_crc)
 
     def answer(self) -> None:
-        """Sends the answers that are complete, in the order of requests. Runs on the loop."""
+        """Has the answers that are complete sent, after what the turn has for consumers so far. Runs on the loop."""
+        self._defer(self._send_answers)
+
+    def _send_answers(self) -> None:
+        """In the order of the requests."""
         order = self._order
         while order and order[0].remaining == 0:
             done = order.popleft()

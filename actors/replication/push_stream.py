@@ -1,10 +1,10 @@
 """Pushing news of partitions over an exchange while its reader has credit: what consumers and followers share.
 
-The thread that brings news of a subscription (its partition has grown, credit came, it is new) pushes it itself. One
-thread pushes at a time; a thread that finds another one pushing leaves its news to that one. So a waiting reader is
-sent a record by the very thread that wrote it. Only what is large, or what the connection does not take at once, is
-left to the exchange's own thread. While the connection takes nothing, news are not even gathered: later ones replace
-them.
+The thread that brings news of a subscription (its partition has grown, credit came, it is new) pushes it itself; the
+loop does so at the end of its turn, for all partitions together. One thread pushes at a time; a thread that finds
+another one pushing leaves its news to that one. So a waiting reader is sent a record by the very thread that wrote it.
+Only what is large, or what the connection does not take at once, is left to the exchange's own thread. While the
+connection takes nothing, news are not even gathered: later ones replace them.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import pyarrow as pa
 
+from rayqueue.actors.replication.turn_end import Defer
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import ProtocolError
 from rayqueue.storage.reader import LogSlice
@@ -56,10 +57,12 @@ class PushStream(ABC, Generic[S]):
     Args:
         exchange: the stream.
         max_bytes: largest push.
+        defer: to the end of the loop's turn.
     """
 
-    def __init__(self, exchange: ServerExchange, max_bytes: int) -> None:
+    def __init__(self, exchange: ServerExchange, max_bytes: int, defer: Defer) -> None:
         self._exchange = exchange
+        self._defer = defer
         self._max_bytes = max_bytes
         self._small_bytes = min(SMALL_BYTES, max_bytes)
         self._ready: deque[S] = deque()
@@ -103,11 +106,15 @@ class PushStream(ABC, Generic[S]):
             self._ready.append(subscription)
 
     def _push_soon(self, few: bool) -> None:
-        """Pushes what is little; what may be much is left to the exchange's thread."""
+        """Has the loop push what is little; what may be much is left to the exchange's thread. Any other thread says
+        that it may be much."""
         if few:
-            self._push(self._small_bytes)
+            self._defer(self._push_little)
         elif self._exchange.idle:  # else it pushes when it is
             self._exchange.wake()
+
+    def _push_little(self) -> None:
+        self._push(self._small_bytes)
 
     def _push(self, once: int = 0) -> None:
         """Sends what there is while the connection takes it at once; the exchange calls again when it does.

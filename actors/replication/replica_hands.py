@@ -11,11 +11,13 @@ from rayqueue.actors.driver import boot_ms
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.actors.replication.compactor import Compactor
 from rayqueue.actors.replication.coordinator_requests import CoordinatorRequests
+from rayqueue.actors.replication.deadlines import Deadlines
 from rayqueue.actors.replication.disk_thread import DiskThread
 from rayqueue.actors.replication.hosted_partition import Cut, HostedPartition
-from rayqueue.actors.replication.leader_link import AGAIN_MS, FromLeader
+from rayqueue.actors.replication.leader_link import AGAIN_MS
 from rayqueue.actors.replication.leader_links import LeaderLinks
 from rayqueue.actors.replication.partition_compaction import Outcome
+from rayqueue.backoff import earlier
 from rayqueue.protocol.messages.follow import FollowHello
 from rayqueue.protocol.messages.produce import ProduceResult
 from rayqueue.replication import events as ev
@@ -24,9 +26,9 @@ from rayqueue.storage.compaction.plan import Plan
 if TYPE_CHECKING:
     from rayqueue.actors.replication.partition_table import Unopened
 
-# A follower hears of a new high watermark after this, unless a batch tells it before. It hears at once if a consumer
-# waits there.
-WATERMARK_MS = 10
+# A follower hears of a new high watermark after this, or twice this at most, unless a batch tells it before: so it gets
+# one such message in this time, for all its partitions. It hears at once if a consumer waits there.
+WATERMARK_MS = 50
 
 
 class Later(msgspec.Struct):
@@ -60,7 +62,7 @@ class ReplicaHands:
         end_process: has another process take the place of this one.
 
     Attributes:
-        deadlines: partitions whose machine has one, or was stepped in this turn. Only the loop touches it.
+        deadlines: those of the partitions' machines. Only the loop touches it.
     """
 
     def __init__(
@@ -76,8 +78,8 @@ class ReplicaHands:
     ) -> None:
         self.token, self.end_process = token, end_process
         self._post = post
-        self.deadlines: set[HostedPartition] = set()
-        self._to_tell: dict[HostedPartition, int] = {}  # when each is due, the earliest first
+        self.deadlines = Deadlines[HostedPartition]()
+        self._to_tell: dict[HostedPartition, int] = {}  # when each is due
         self._tell_ms: int | None = None  # when to tell followers next; None: there was nothing to tell
         self._flusher = DiskThread[ev.Flushed]("flusher", self.later)
         self._cutter = DiskThread[ev.Truncated | ev.CutFailed]("cutter", lambda *done: post(CutDone(*done)))
@@ -150,30 +152,16 @@ class ReplicaHands:
             del self._to_tell[partition]
             if not partition.closed:
                 partition.tell_followers()
-        self._tell_ms = next(iter(self._to_tell.values()), None)
-
-    def timed(self, partition: HostedPartition) -> None:
-        """The machine may have a deadline: it is asked at the end of the turn."""
-        self.deadlines.add(partition)
-
-    def fed(self, events: list[FromLeader]) -> None:
-        """What came from leaders has been written: they may send more."""
-        for news in events:
-            if news.credit:
-                news.link.give_back(news.credit)
+        self._tell_ms = now_ms + WATERMARK_MS if self._to_tell else None
 
     def end_turn(self) -> None:
         """Sends what the turn's effects had to say to leaders."""
         self._links.flush()
 
     def next_deadline_ms(self) -> int | None:
-        """The first of the machines' deadlines."""
-        deadlines = [d for p in self.deadlines if (d := p.replica.next_deadline_ms()) is not None]
-        if self._links.unsent:
-            deadlines.append(boot_ms() + AGAIN_MS)
-        if self._tell_ms is not None:
-            deadlines.append(self._tell_ms)
-        return min(deadlines, default=None)
+        """When a turn is wanted though nothing comes."""
+        first_ms = earlier(self.deadlines.first_ms, self._tell_ms)
+        return earlier(first_ms, boot_ms() + AGAIN_MS) if self._links.unsent else first_ms
 
     def close(self) -> None:
         """Ends the links to leaders. Inside the loop."""

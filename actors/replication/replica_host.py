@@ -32,8 +32,10 @@ from rayqueue.actors.replication.produce_stream import ByteBudget, ProduceStream
 from rayqueue.actors.replication.replica_actions import replica_actions
 from rayqueue.actors.replication.replica_hands import CompactionDone, CutDone, Later, ReplicaHands
 from rayqueue.actors.replication.start_mark import StartMark
+from rayqueue.actors.replication.turn_end import TurnEnd
 from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.backoff import earlier
 from rayqueue.coordination.records import Record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.protocol.messages.follow import FollowHello
@@ -77,6 +79,7 @@ class ReplicaHost:
         self._root = Path(options.directory)
         self._files = OsFiles()
         self._budget = ByteBudget(options.config.queued_max_bytes)
+        self._turn_end = TurnEnd()
         self._driver = Driver("replica", self._handle, self._next_deadline_ms, on_failure=on_failure)
         self._hands = ReplicaHands(
             FollowHello(options.broker_id, slot, self.incarnation),
@@ -233,16 +236,16 @@ class ReplicaHost:
 
     def _produce(self, exchange: ServerExchange) -> None:
         limit = self.options.config.max_in_flight_requests
-        ProduceStream(exchange, self._table.find, self._driver.post, self._driver.submit, self._budget, limit).run()
+        post, submit, defer = self._driver.post, self._driver.submit, self._turn_end.defer
+        ProduceStream(exchange, self._table.find, post, submit, defer, self._budget, limit).run()
 
     def _fetch(self, exchange: ServerExchange) -> None:
-        FetchStream(
-            exchange, self._table.find, self._listen_to, self._unlisten_to, self.options.config.fetch_max_bytes
-        ).run()
+        limit = self.options.config.fetch_max_bytes
+        FetchStream(exchange, self._table.find, self._listen_to, self._unlisten_to, limit, self._turn_end.defer).run()
 
     def _follow(self, exchange: ServerExchange) -> None:
         limit = self.options.config.fetch_max_bytes
-        FollowStream(exchange, self._table.find, self._driver.submit, limit, self._throttle).run()
+        FollowStream(exchange, self._table.find, self._driver.submit, limit, self._turn_end.defer, self._throttle).run()
 
     def _close(self) -> None:
         self._table.close()
@@ -266,14 +269,19 @@ class ReplicaHost:
 
     def _handle(self, taken: list[Any], now_ms: int, wall_ms: int) -> None:
         dirty: dict[HostedPartition, None] = {}
+        requests: list[Request] = []
+        fed: list[FromLeader] = []
         for event in taken:
             match event:
                 case Request():
+                    requests.append(event)
                     self._append(event, dirty, now_ms, wall_ms)
-                case list():  # of `FromLeader`: what one message of a leader says
+                case list():  # what one message of a leader says
+                    fed += event
                     self._take_fed(event, dirty, now_ms, wall_ms)
                 case FromFollower():
-                    event.partition.step(event.event, now_ms, wall_ms)
+                    for partition, said in event.events:
+                        partition.step(said, now_ms, wall_ms)
                 case Later(partition=partition, event=news):
                     # Dropped when the partition was closed in order: a late flush then fails only as its log is closed.
                     if not partition.closed or not partition.log.sound:
@@ -286,12 +294,13 @@ class ReplicaHost:
                     raise TypeError(f"no such event: {event!r}")
         for partition in dirty:
             partition.write(now_ms, wall_ms)
-        for event in taken:
-            if isinstance(event, Request):
-                event.written()
-            elif isinstance(event, list):
-                self._hands.fed(event)
+        for request in requests:
+            request.written()
+        for news in fed:
+            news.link.give_back(news.credit)
+        self._turn_end.run()  # before the housekeeping, too: somebody waits for it
         self._tick(now_ms, wall_ms)
+        self._turn_end.run()
         self._hands.end_turn()
 
     @staticmethod
@@ -317,6 +326,18 @@ class ReplicaHost:
 
     def _tick(self, now_ms: int, wall_ms: int) -> None:
         self._hands.tick(now_ms)
+        if self._to_retain or now_ms >= self._next_retention_ms:
+            self._retain(now_ms, wall_ms)
+        deadlines = self._hands.deadlines
+        for partition in deadlines.take_due(now_ms):
+            partition.step(ev.Tick(), now_ms, wall_ms)
+        while deadlines.stepped:
+            partition = deadlines.stepped.pop()
+            deadlines.set(partition, partition.replica.next_deadline_ms())
+            if partition.replica.offline:
+                self._mark.failed()
+
+    def _retain(self, now_ms: int, wall_ms: int) -> None:
         if now_ms >= self._next_retention_ms:
             self._next_retention_ms = now_ms + self.options.config.log_retention_check_interval_ms
             self._to_retain = list(self._table)
@@ -326,19 +347,6 @@ class ReplicaHost:
             partition = self._to_retain.pop()
             if not partition.closed:
                 partition.retain(now_ms, wall_ms, self.options.config.producer_id_expiration_ms)
-        deadlines = self._hands.deadlines
-        for partition in list(deadlines):
-            deadline = partition.replica.next_deadline_ms()
-            if deadline is not None and deadline <= now_ms:
-                partition.step(ev.Tick(), now_ms, wall_ms)
-                deadline = partition.replica.next_deadline_ms()
-            if deadline is None:
-                deadlines.discard(partition)
-            if partition.replica.offline:
-                self._mark.failed()
 
     def _next_deadline_ms(self) -> int | None:
-        if self._to_retain:
-            return 0
-        deadline = self._hands.next_deadline_ms()
-        return self._next_retention_ms if deadline is None else min(self._next_retention_ms, deadline)
+        return 0 if self._to_retain else earlier(self._next_retention_ms, self._hands.next_deadline_ms())

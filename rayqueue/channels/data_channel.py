@@ -141,6 +141,11 @@ class Exchange:
             self._fail(error)
         return None if frame is None else self._opened(frame)
 
+    @property
+    def buffered(self) -> bool:
+        """See `FramedSocket.buffered`."""
+        return self._framed.buffered
+
     def abort(self) -> None:
         """Breaks the connection, from any thread: whoever uses it gets an error, and has to close it."""
         self._framed.shut_down()

@@ -100,9 +100,11 @@ class FramedSocket:
             OSError: the connection is broken (TimeoutError: a timeout was set and has passed).
             ProtocolError: what came is no frame, or a larger one than `max_bytes`.
         """
-        while (frame := self._parse()) is None:
+        frame = self._parse() if self._end or self._large else None
+        while frame is None:
             if not self._fill(0 if self._large is None else _WHOLE):
                 return None
+            frame = self._parse()
         return frame
 
     def receive_within(self, timeout_s: float) -> Frame | None:
@@ -131,13 +133,20 @@ class FramedSocket:
             EOFError: the peer has ended the connection.
             OSError, ProtocolError: as `receive`.
         """
-        while (frame := self._parse()) is None:
+        frame = self._parse() if self._end or self._large else None
+        while frame is None:
             try:
                 if not self._fill(_NOW):
                     raise EOFError
             except BlockingIOError:
                 return None
+            frame = self._parse()
         return frame
+
+    @property
+    def buffered(self) -> bool:
+        """Whether bytes have been received that belong to no frame given out so far: `select` does not see those."""
+        return self._end > 0 or self._large is not None
 
     def _fill(self, flags: int) -> int:
         """Receives once; the number of bytes, 0 at the end."""

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.errors import ProtocolError
@@ -29,7 +29,7 @@ PREFIX_SIZE = _PREFIX.size
 _LARGEST = (1 << 32) - 1
 
 
-class Prefix(NamedTuple):
+class Prefix(msgspec.Struct, frozen=True, gc=False):
     """What a frame begins with. Sizes are in bytes; `head_size` is all that comes before the rows, `size` all of it."""
 
     kind: int
@@ -48,7 +48,7 @@ def pack_head(message: bytes, rows: Sequence[pa.Buffer] = (), kind: int = MESSAG
     """
     if not rows:
         return _PREFIX.pack(MAGIC, kind, len(message), 0, 0) + message
-    sizes = [row.size for row in rows]
+    sizes = list(map(len, rows))
     total = sum(sizes)
     if total > _LARGEST:
         raise ProtocolError(f"{total} bytes are more than a frame can hold: lower max.request.size")

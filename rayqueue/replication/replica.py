@@ -19,6 +19,7 @@ the ISR that was refused still counts until the partition epoch has moved (`in_s
 
 from __future__ import annotations
 
+from rayqueue.backoff import earlier
 from rayqueue.config.topic import TopicConfig
 from rayqueue.replication import events as ev
 from rayqueue.replication.flushing import Flushing
@@ -108,10 +109,7 @@ class Replica:
 
     def next_deadline_ms(self) -> int | None:
         """When `Tick` is wanted."""
-        flush_ms, role_ms = self._flushing.deadline_ms, self.role.next_deadline_ms() if self.role else None
-        if flush_ms is None or role_ms is None:
-            return role_ms if flush_ms is None else flush_ms
-        return min(flush_ms, role_ms)
+        return earlier(self._flushing.deadline_ms, self.role.next_deadline_ms() if self.role else None)
 
     # --- what the shell does besides events ------------------------------------------------------------------------
 

@@ -33,13 +33,6 @@ class LogBatch(NamedTuple):
     body: pa.Buffer
 
 
-class Appended(NamedTuple):
-    """Attributes: created: segments that were begun; size: bytes of messages written."""
-
-    created: list[Segment]
-    size: int
-
-
 class _Run:
     """Batches on their way into one segment."""
 
@@ -79,13 +72,16 @@ class _Run:
 
 def append(
     state: LogState, active: Segment | None, batches: Sequence[LogBatch], now_ms: int, config: TopicConfig
-) -> Appended:
+) -> tuple[list[Segment], int]:
     """Writes and publishes batches; on an error none of them is in the files or seen by a reader.
 
     New segments are begun by size and age, and where sparse batches begin or end; the caller adds them to the log.
 
     Args:
         active: the segment to go on with; None to begin one.
+
+    Returns:
+        The segments that were begun, and the bytes of messages written.
 
     Raises:
         OffsetOutOfRange, CorruptRecord: the batches do not continue the log, or are no whole messages.
@@ -127,7 +123,7 @@ def append(
         active.closed = True
     for segment in created[:-1]:
         segment.closed = True
-    return Appended(created, sum(lengths))
+    return created, sum(lengths)
 
 
 def _schema(state: LogState, batch: LogBatch) -> bytes:

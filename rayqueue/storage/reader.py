@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
@@ -45,7 +46,7 @@ class IndexDamaged(Exception):
     """The index contradicts itself or its checksums; the data file may still be sound. Never leaves this package."""
 
 
-class Extent(NamedTuple):
+class Extent(msgspec.Struct, frozen=True, gc=False):
     """How far a segment reaches: index entries, and bytes of data."""
 
     entries: int

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from weakref import WeakMethod
 
+from rayqueue.backoff import earlier
 from rayqueue.channels.locality import may_be_here
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.background import ask_metadata, ask_offsets, ask_repair
@@ -116,8 +117,9 @@ class Engine:
 
     def perform(self) -> None:
         """Does what the machine's state asks for."""
-        with Uninterrupted():
-            self._perform_all()
+        if self.machine.may_plan(self.now_ms()):  # to hold signals back costs more than to ask
+            with Uninterrupted():
+                self._perform_all()
 
     def _perform_all(self) -> None:
         if self.closed:
@@ -129,9 +131,9 @@ class Engine:
 
     def wait(self, timeout_s: float | None) -> None:
         """Sleeps until something happens, a deadline of the machine's comes, or time is out."""
-        deadlines = [d for d in (self.machine.next_deadline_ms(), self.readiness.deadline_ms()) if d is not None]
-        if deadlines:
-            soonest = max(0.001, (min(deadlines) - self.now_ms()) / 1000)
+        deadline_ms = earlier(self.machine.next_deadline_ms(), self.readiness.deadline_ms())
+        if deadline_ms is not None:
+            soonest = max(0.001, (deadline_ms - self.now_ms()) / 1000)
             timeout_s = soonest if timeout_s is None else min(timeout_s, soonest)
         self.inbox.wait(timeout_s)
 

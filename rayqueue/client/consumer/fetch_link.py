@@ -86,7 +86,10 @@ class FetchLink:
                 received = self._exchange.receive_nowait()
                 if received is None:
                     return
-                yield Received(self, self.endpoint, self._decode(received[0]), received[1])
+                message, rows = received
+                yield Received(self, self.endpoint, self._decode(message), rows)
+                if not rows and not self._exchange.buffered:
+                    return  # behind a watermark there is seldom more, and the next look finds it
             self.unread = True
         except RayQueueError as error:
             yield self._end(error)

@@ -8,6 +8,7 @@ import threading
 import time
 from typing import Any, NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.client.consumer.core.effects import Repair
@@ -35,7 +36,7 @@ class Closed(NamedTuple):
     error: RayQueueError
 
 
-class Received(NamedTuple):
+class Received(msgspec.Struct, frozen=True):
     """A message of a stream. rows: the data of its first parts."""
 
     stream: Any

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from rayqueue.actors.replication.deadlines import Deadlines
 from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.errors import StorageError
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
@@ -23,14 +24,12 @@ class Hands:
     """Notes what the partition asks for; a cut is performed when the test says so."""
 
     def __init__(self) -> None:
+        self.deadlines = Deadlines[HostedPartition]()
         self.cuts: list[Any] = []
         self.asked: list[tuple[str, Any]] = []
 
     def cut(self, partition: HostedPartition, effect: Any) -> None:
         self.cuts.append(effect)
-
-    def timed(self, partition: HostedPartition) -> None:
-        """At each step; the machine itself is asked for its deadline."""
 
     def __getattr__(self, name: str) -> Any:
         return lambda *args: self.asked.append((name, args[1] if len(args) > 1 else None))

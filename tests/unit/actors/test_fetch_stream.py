@@ -57,7 +57,8 @@ class Deaf:
         self.partition = Partition()
         self.partition.exchange = self.exchange
         nothing = lambda *_: None  # noqa: E731
-        self.stream = FetchStream(self.exchange, lambda *_: self.partition, nothing, nothing, BATCH_BYTES)  # type: ignore[arg-type,return-value]
+        at_once = lambda send: send()  # noqa: E731
+        self.stream = FetchStream(self.exchange, lambda *_: self.partition, nothing, nothing, BATCH_BYTES, at_once)  # type: ignore[arg-type,return-value]
         self.thread = threading.Thread(target=self.stream.run)
         self.thread.start()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import zip_longest
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +16,8 @@ import pytest
 from rayqueue.actors.replication.feed_throttle import FeedThrottle
 from rayqueue.actors.replication.follow_stream import FeedSubscription, FollowStream, FromFollower
 from rayqueue.actors.replication.fresh_batches import FreshBatches, fresh_batches
-from rayqueue.actors.replication.push_stream import SMALL_BYTES
+from rayqueue.actors.replication.push_stream import MAX_PARTS, SMALL_BYTES
+from rayqueue.actors.replication.turn_end import TurnEnd
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.channels.framed_socket import FramedSocket
 from rayqueue.protocol import codec
@@ -56,22 +57,38 @@ class Leader:
         self.asked: list[int] = []  # how much was to be read of it at once
         self.news: list[FromFollower] = []
         self.received: list[tuple[FollowPart, bytes]] = []
+        self.turn_end: TurnEnd | None = None  # None: each call is a turn of its own
         self.heard = threading.Semaphore(0)
         self.exchange = ServerExchange(FramedSocket(ours, 1 << 20), Hello(0, "follow"))
         self.follower = FramedSocket(theirs, 1 << 30)
-        self.stream = FollowStream(self.exchange, lambda *_: self, self._submit, 1 << 20, FeedThrottle())  # type: ignore[arg-type,return-value]
+        self.stream = FollowStream(self.exchange, lambda *_: self, self._submit, 1 << 20, self._defer, FeedThrottle())  # type: ignore[arg-type,return-value]
         self.thread = threading.Thread(target=self.stream.run, daemon=True)
         self.thread.start()
         self.follower.send(pack_head(codec.encode(FollowHello(2, 0, "2a", reads_files=reads_files))))
         self.say(FollowRequest([FollowPartition(1, self.topic_id, 0, EPOCH, 0, -1)], [], [], CREDIT))
         assert self.heard.acquire(timeout=TIMEOUT_S)
-        self.subscription: FeedSubscription = self.news[0].event.ref
+        self.subscription: FeedSubscription = self.news[0].events[0][1].ref
         self.stream.feed(self.subscription, 0)
         assert self.next() == (FollowPart(1, EPOCH, 0, 0, 0, damaged_below=0), b"")
 
     def _submit(self, news: FromFollower) -> None:
         self.news.append(news)
         self.heard.release()
+
+    def _defer(self, send: Callable[[], None]) -> None:
+        if self.turn_end is None:
+            send()
+        else:
+            self.turn_end.defer(send)
+
+    def subscribe(self, number: int) -> FeedSubscription:
+        """One more subscription, as of another partition."""
+        self.say(FollowRequest([FollowPartition(number, self.topic_id, number, EPOCH, 0, -1)], [], [], CREDIT))
+        assert self.heard.acquire(timeout=TIMEOUT_S)
+        subscription: FeedSubscription = self.news[-1].events[0][1].ref
+        self.stream.feed(subscription, 0)
+        assert self.next()[0].subscription == number
+        return subscription
 
     def _read(self, offset: int, max_bytes: int, limit: int) -> Any:
         self.asked.append(max_bytes)
@@ -123,6 +140,50 @@ def test_a_follower_that_has_all_before_it_is_fed_what_was_written_with_the_wate
     leader.high_watermark = 2
     leader.stream.on_news(leader.subscription)
     assert leader.next() == (FollowPart(1, EPOCH, 2, 0, 2, damaged_below=0), b"")
+
+
+def test_what_a_turn_writes_to_several_partitions_is_one_message_with_its_rows_first() -> None:
+    leader = Leader(reads_files=True)
+    try:
+        large, little = leader.subscribe(2), leader.subscribe(3)
+        leader.turn_end = TurnEnd()
+        leader.write()
+        leader.stream.on_written(large, FreshBatches(0, 1, b"", 100, None, "active"))
+        leader.stream.on_written(little, FreshBatches(0, 1, b"", 3, pa.py_buffer(b"3rd")))
+        leader.turn_end.run()
+        parts = [leader.next(), *leader.received]
+        assert [(part.subscription, part.file, row[:3]) for part, row in parts] == [
+            (1, "", b"new"),
+            (3, "", b"3rd"),
+            (2, "active", b""),
+        ]
+    finally:
+        leader.end()
+
+
+def test_partitions_beyond_those_of_one_message_are_fed_from_the_log(leader: Leader) -> None:
+    subscriptions = [leader.subscription, *map(leader.subscribe, range(2, MAX_PARTS + 2))]
+    leader.turn_end, leader.log.log_end_offset = TurnEnd(), 1
+    for one in subscriptions:
+        leader.stream.on_written(one, FreshBatches(0, 1, b"", 3, pa.py_buffer(b"new")))
+    leader.turn_end.run()
+    assert [leader.next()[1][:3] for _ in subscriptions] == [b"new"] * MAX_PARTS + [b"log"]
+
+
+def test_a_feed_that_ends_later_in_the_turn_is_not_sent_what_was_written(leader: Leader) -> None:
+    leader.turn_end = TurnEnd()
+    leader.write()
+    leader.stream.stop(leader.subscription)
+    leader.turn_end.run()
+    part, row = leader.next()
+    assert (part.error, row, leader.subscription.offset) == ("NotLeaderOrFollower", b"", 0)
+
+
+def test_the_acks_of_one_message_are_one_turn(leader: Leader) -> None:
+    leader.subscribe(2)
+    leader.say(FollowRequest([], [], [FollowAck(1, EPOCH, 7), FollowAck(9, EPOCH, 8), FollowAck(2, EPOCH, 9)], 0))
+    assert leader.heard.acquire(timeout=TIMEOUT_S)
+    assert [event.end for _, event in leader.news[-1].events] == [7, 9]
 
 
 def test_one_that_has_not_is_fed_from_the_log_in_order(leader: Leader) -> None:

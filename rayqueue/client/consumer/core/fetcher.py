@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
+from rayqueue.backoff import earlier
 from rayqueue.client.consumer.core.cursor import Accepted, Chunk, Cursor
 from rayqueue.client.consumer.core.effects import Effect, Limits, Refresh, Warn
 from rayqueue.client.consumer.core.leaders import Leaders, may_pass
@@ -336,10 +337,12 @@ class Fetcher:
 
     def next_deadline_ms(self) -> int | None:
         """When `plan` has something to do without a further event."""
-        metadata_ms, sources_ms = self.leaders.next_deadline_ms(), self._sources.next_deadline_ms()
-        if metadata_ms is None or sources_ms is None:
-            return sources_ms if metadata_ms is None else metadata_ms
-        return min(metadata_ms, sources_ms)
+        return earlier(self.leaders.next_deadline_ms(), self._sources.next_deadline_ms())
+
+    def may_plan(self, now_ms: int) -> bool:
+        """False: `plan` would do nothing now."""
+        due_ms = self.next_deadline_ms()
+        return bool(self._effects) or self._sources.unsettled or (due_ms is not None and due_ms <= now_ms)
 
     def plan(self, now_ms: int, wall_ms: int) -> list[Effect]:
         """What to do now, in order. wall_ms: the time of day, for resets by duration."""

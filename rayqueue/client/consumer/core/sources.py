@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rayqueue.backoff import earlier
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Limits, Open, Send, Warn
 from rayqueue.client.consumer.core.followers import Followers
@@ -260,7 +261,12 @@ class Sources:
         """When there is something to do without a further event."""
         if not (self.followers.left or self.followers.read):
             return self._listen_ms
-        return min((at for at in (self._listen_ms, self.followers.next_deadline_ms()) if at is not None), default=None)
+        return earlier(self._listen_ms, self.followers.next_deadline_ms())
+
+    @property
+    def unsettled(self) -> bool:
+        """Whether there may be something to do before the next deadline."""
+        return bool(self.changed or self.touched or self._sweep or self.followers.left or self.followers.read)
 
     def look_after_followers(self, now_ms: int) -> None:
         """Asks those that are read from whether they live, leaves the silent, and tries those again that were left."""

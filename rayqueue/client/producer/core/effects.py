@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
+import msgspec
+
 from rayqueue.client.producer.core.lanes import Batch
 from rayqueue.client.producer.core.sequences import Identity
 from rayqueue.errors import RayQueueError
@@ -27,7 +29,7 @@ class DeliverySettings(NamedTuple):
     identity: Identity | None = None
 
 
-class Send(NamedTuple):
+class Send(msgspec.Struct, frozen=True):
     """Send a request on this link. rows: the batches' messages (the shell's), beside it."""
 
     node: Hashable
@@ -36,19 +38,19 @@ class Send(NamedTuple):
     rows: list[Any]
 
 
-class Connect(NamedTuple):
+class Connect(msgspec.Struct, frozen=True):
     """Open a link to a node; answer with `connected` or `disconnected`."""
 
     node: Hashable
 
 
-class Disconnect(NamedTuple):
+class Disconnect(msgspec.Struct, frozen=True):
     """The node has been silent for too long: close this link. Its batches wait again already."""
 
     link: Any
 
 
-class Delivered(NamedTuple):
+class Delivered(msgspec.Struct, frozen=True):
     """The log has the batch. base_offset: -1 with acks=0. timestamp: the log's append time, or -1."""
 
     batch: Batch
@@ -56,20 +58,20 @@ class Delivered(NamedTuple):
     timestamp: int
 
 
-class Failed(NamedTuple):
+class Failed(msgspec.Struct, frozen=True):
     """The batch is given up."""
 
     batch: Batch
     error: RayQueueError
 
 
-class RefreshMetadata(NamedTuple):
+class RefreshMetadata(msgspec.Struct, frozen=True):
     """Ask for a topic's metadata; answer with `set_leader` for its lanes, or `remove_topic`."""
 
     topic: str
 
 
-class NeedProducerId(NamedTuple):
+class NeedProducerId(msgspec.Struct, frozen=True):
     """Ask for a producer id; answer with `set_producer_id`."""
 
 

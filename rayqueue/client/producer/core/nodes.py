@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from rayqueue.client.producer.core.effects import DeliverySettings
 from rayqueue.client.producer.core.lanes import Batch, Lane
@@ -17,7 +19,7 @@ ALONE_BYTES = 128 * 1024
 Sent = list[tuple[Batch, int]]
 
 
-class Request(NamedTuple):
+class Request(msgspec.Struct, frozen=True):
     """What has been sent and not been answered."""
 
     sent_ms: float

@@ -59,7 +59,9 @@ class Bench:
 
     def plan(self) -> list[Effect]:
         """Plans, keeps the fake server's books, and checks that planning again changes nothing."""
+        may_plan = self.machine.may_plan(self.now)
         effects = self.machine.plan(self.now, self.wall_ms)
+        assert may_plan or not effects
         self.machine.validate()
         assert self.machine.plan(self.now, self.wall_ms) == []
         for effect in effects:
