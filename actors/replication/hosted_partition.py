@@ -274,6 +274,7 @@ class HostedPartition:
         """After an error of the log: if the log is offline by now, another replica has to serve the partition."""
         if not self.log.online:
             self.step(ev.LogFailed(str(error)), now_ms, wall_ms)
+            self.giving_way.look(self)
 
     def write(self, now_ms: int, wall_ms: int) -> None:
         """Writes all waiting batches in one go: the group of the group commit."""

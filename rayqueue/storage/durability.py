@@ -276,6 +276,18 @@ class Durability:
         except OSError as error:
             raise self._state.go_offline(error) from error
 
+    def refused(self, error: OSError) -> StorageError:
+        """As `LogState.refused`, for the writer, who may find a file gone and has changed nothing yet."""
+        state = self._state
+        if isinstance(error, FileNotFoundError):
+            try:
+                if any(state.files.size(last.path(DATA_SUFFIX)) is None for last in state.segments[-1:]):
+                    state.is_short = True  # a recovery does not miss a last segment that no checkpoint has heard of
+                    self.note()
+            finally:
+                state.lost_file = True  # last, as it may end the process; also where the whole directory is gone
+        return state.refused(error)
+
     def checked_entries(self, segment: Segment) -> Entries:
         """All index entries of a segment. A damaged index is made again first: recovery may have missed the damage, as
         it looks only at the first and last entry of a durable segment.

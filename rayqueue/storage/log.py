@@ -111,6 +111,11 @@ class Log:
         return not self._state.failed
 
     @property
+    def lost_file(self) -> bool:
+        """Whether it went offline because the writer found a file gone. The disk works, so a recovery can go on."""
+        return self._state.lost_file
+
+    @property
     def is_short(self) -> bool:
         """Whether a recovery found less than was durable, or, where no machine went down, than was written; and nobody
         has accepted that yet."""
@@ -221,7 +226,7 @@ class Log:
         except CutBackFailed as error:
             raise state.go_offline(error) from error
         except OSError as error:
-            raise self._state.refused(error) from error
+            raise self._durability.refused(error) from error
         epochs = state.epochs
         for entry, _, _ in batches:
             if not epochs or entry.leader_epoch > epochs[-1][0]:
@@ -338,7 +343,10 @@ class Log:
             self._durability.move_start(end)
             self.give_up(end)
         if state.segments and retention.wants_roll(state.segments[-1], self._config, now_ms):
-            state.close_active()
+            try:
+                state.close_active()
+            except OSError as error:
+                raise self._durability.refused(error) from error
         if not state.used:
             state.release()
         state.used = False

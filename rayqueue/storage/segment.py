@@ -123,7 +123,7 @@ class Segment:
         try:
             files.remove(segment.path(INDEX_SUFFIX))
             files.remove(segment.path(DATA_SUFFIX))
-            data, _ = segment._open()
+            data, _ = segment._open(create=True)
             files.append(data, [schema], len(schema))
         except OSError:
             segment.remove_files()
@@ -133,7 +133,8 @@ class Segment:
     def path(self, suffix: str) -> str:
         return segment_path(self._directory, self.base_offset, suffix)
 
-    def _open(self, create: bool = True) -> tuple[AppendFile, AppendFile]:
+    def _open(self, create: bool = False) -> tuple[AppendFile, AppendFile]:
+        # Only a new segment gets new files. One that is gone would stand there again empty, shorter than `extent`.
         data, index = self._data, self._index
         if data is None or index is None:
             data = self._data = self._files.open_append(self.path(DATA_SUFFIX), create)
@@ -208,8 +209,7 @@ class Segment:
         if self.removed or not (self.unsynced or (index and self.unsynced_index)):
             return
         try:
-            # Never makes a file: one that was unlinked meanwhile would stand there again, empty.
-            data_file, index_file = self._open(create=False)
+            data_file, index_file = self._open()
         except FileNotFoundError:
             if self.removed:
                 return

@@ -76,6 +76,7 @@ class LogState:
         begun: segments begun or closed in this process; only grows.
         anchored: the name of the first segment is durable, as far as the writer has seen to it.
         used: read or appended to since idle files were last looked for.
+        lost_file: see `Log.lost_file`.
     """
 
     def __init__(self, files: FileSystem, directory: str, schema: pa.Schema, recovered: Recovered) -> None:
@@ -100,6 +101,7 @@ class LogState:
         self.anchored = False
         self.used = False
         self.closed = False
+        self.lost_file = False
         self._failure: str | None = None
 
     def stored_schema(self, sparse: bool) -> pa.Schema:
@@ -123,7 +125,11 @@ class LogState:
             self.segments = (*self.segments[:row], made, *self.segments[row + len(group) :])
 
     def close_active(self) -> None:
-        """Closes the active segment, so that retention can take it; the next append begins another."""
+        """Closes the active segment, so that retention can take it; the next append begins another.
+
+        Raises:
+            OSError: it stays open. StorageError: the log is offline.
+        """
         segment = self.segments[-1]
         if segment.closed:
             return
@@ -131,8 +137,6 @@ class LogState:
             segment.end_stream()
         except CutBackFailed as error:
             raise self.go_offline(error) from error
-        except OSError as error:
-            raise self.refused(error) from error
         segment.closed = True
         self.begun += 1
 

@@ -223,6 +223,22 @@ def test_a_file_that_a_running_leader_loses_costs_no_record(replicas: Replicas, 
     assert (replicas.cluster.replicas[leader, 0] is process) == ((suffix, number) == ("index", 2))
 
 
+@pytest.mark.parametrize("suffix", ["index", "arrow"])
+@pytest.mark.parametrize("place", [0, 1])
+def test_a_replica_that_misses_a_file_when_it_appends_comes_back(replicas: Replicas, place: int, suffix: str) -> None:
+    damaged = replicas.order[place]
+    log = replicas.log(damaged)
+    replicas.files(damaged, suffix)[-1].unlink()
+    log._state.release()
+    with rayqueue.Producer(bootstrap_servers=replicas.cluster.bootstrap_servers) as producer:
+        producer.produce("t", b"one more").result(TIMEOUT_S)
+    assert not log.online
+    eventually(lambda: replicas.find(damaged, b"one more"), TIMEOUT_S)
+    replicas.await_whole(damaged)
+    with replicas.consumer() as consumer:
+        assert [message.value for message in consumer] == [*VALUES, b"one more"]
+
+
 def test_a_leader_that_cannot_feed_a_new_follower_gives_way(replicas: Replicas) -> None:
     leader, follower, _ = replicas.order
     replicas.empty(follower)

@@ -12,7 +12,7 @@ from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.storage.log import Log
 from rayqueue.storage.reader import LogSlice
 from rayqueue.storage.repair import damaged_entries
-from tests.unit.storage.harness import EVERYTHING, BrokenDisk, FastFiles, expected, fill, open_log, values
+from tests.unit.storage.harness import EVERYTHING, BrokenDisk, FastFiles, config, expected, fill, open_log, values
 
 
 def read(log: Log, offset: int, max_bytes: int = 1) -> LogSlice:
@@ -100,6 +100,25 @@ def test_a_hole_that_was_noted_is_found_by_the_next_start(tmp_path: Path, policy
     log.note_hole(7)
     again = open_log(tmp_path)
     assert again.is_short and again.hole == hole
+
+
+@pytest.mark.parametrize("by_retention", [False, True])
+@pytest.mark.parametrize("suffix", ["index", "arrow"])
+def test_the_writer_puts_no_empty_file_in_the_place_of_a_lost_one(
+    tmp_path: Path, suffix: str, by_retention: bool
+) -> None:
+    log = open_log(tmp_path, segment_bytes=4096)
+    fill(log, 21)
+    lost = max(tmp_path.glob(f"*.{suffix}"))
+    lost.unlink()
+    log._state.release()
+    log.update_config(config(retention_records=1))
+    with pytest.raises(StorageError, match="offline"):
+        log.enforce_retention(1_000, 0) if by_retention else fill(log, 1)
+    assert log.lost_file and not lost.exists()
+    again = open_log(tmp_path)
+    assert again.is_short == (suffix == "arrow")
+    assert values(again) == expected(0, int(lost.stem) if again.is_short else 21)
 
 
 def test_a_lost_start_counts_as_deleted_once_somebody_deletes_it(tmp_path: Path) -> None:
