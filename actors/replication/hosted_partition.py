@@ -248,6 +248,8 @@ class HostedPartition:
             log.error("%r cannot follow, it is tried again: %s", self, event.message)
         self._cut_refused = isinstance(event, ev.CutFailed)
         self.step(event, now_ms, wall_ms)
+        if isinstance(event, ev.LogFailed):
+            self.giving_way.look(self)
         if isinstance(event, ev.Truncated) and event.log_start == event.log_end:
             self._write_deleted(event.log_start)  # as the leader told it
         if self.dirty:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
-
-import pyarrow as pa
+from typing import TypeVar
 
 from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.protocol.batch_header import NO_TIMESTAMP
@@ -19,9 +18,9 @@ from rayqueue.storage import deletion_marks
 from rayqueue.storage.begun_mark import BegunMark
 from rayqueue.storage.checkpoint import Checkpoint
 from rayqueue.storage.epochs import epochs_from
-from rayqueue.storage.files import PASSING, FileSystem, replace_file
-from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, Extent
-from rayqueue.storage.recovery import Recovery
+from rayqueue.storage.files import PASSING, FileSystem
+from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX
+from rayqueue.storage.recovery import rebuild_index
 from rayqueue.storage.segment import Segment
 from rayqueue.storage.state import LogState
 
@@ -31,6 +30,8 @@ CHECKPOINT_BYTES = 64 << 20
 DELETED_SUFFIX = ".deleted"
 
 _log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 class Durability:
@@ -296,11 +297,27 @@ class Durability:
             CorruptRecord, StorageError: as `repair_index`.
             OSError: the index cannot be read.
         """
-        entries = segment.entries()
+        entries = self.with_indexes(segment.entries)
         if sound_entries(entries) < len(entries):
             self.repair_index(segment)
             entries = segment.entries()
         return entries
+
+    def with_indexes(self, use: Callable[[], T]) -> T:
+        """What `use` gives. Where it misses the index of a closed segment, that is made again, and it is called again.
+
+        Raises:
+            FileNotFoundError: another file is gone. StorageError: as `repair_index`.
+        """
+        state = self._state
+        while True:
+            try:
+                return use()
+            except FileNotFoundError as error:
+                lost = next((one for one in state.segments if one.path(INDEX_SUFFIX) == error.filename), None)
+                if lost is None or not lost.closed or state.files.size(lost.path(DATA_SUFFIX)) is None:
+                    raise
+                self.repair_index(lost)
 
     def repair_index(self, segment: Segment) -> None:
         """Makes the index of a closed segment again from its data file. Does nothing if the segment was deleted or
@@ -375,18 +392,3 @@ def discarded(files: FileSystem, directory: str) -> str:
 def _remove(segments: list[Segment]) -> None:
     for segment in segments:
         segment.remove_files()
-
-
-def rebuild_index(files: FileSystem, segment: Segment, schema: pa.Schema) -> None:
-    """Makes the index of a closed segment again from its data file, as far as that goes.
-
-    Raises:
-        OSError: the files cannot be read or written.
-    """
-    size = segment.extent.size
-    recovery = Recovery(files, os.path.dirname(segment.path(DATA_SUFFIX)), schema, recovery_point=segment.next_offset)
-    found = recovery.found(segment.base_offset, files.map(segment.path(DATA_SUFFIX), size))
-    replace_file(files, segment.path(INDEX_SUFFIX), found.entries.tobytes())
-    segment.release()
-    last = int(found.entries[-1]["last_offset"]) + 1 if len(found.entries) else segment.base_offset
-    segment.publish(Extent(len(found.entries), size), last, NO_TIMESTAMP)

@@ -333,7 +333,9 @@ class Log:
         state.check_online()
         start, segments = state.log_start, state.segments
         try:
-            doomed = retention.expired(segments, self._config, now_ms, high_watermark, start)
+            doomed = self._durability.with_indexes(
+                lambda: retention.expired(segments, self._config, now_ms, high_watermark, start)
+            )
         except OSError as error:
             raise StorageError(f"cannot read the log in {state.directory}: {error}") from error
         if doomed:
@@ -405,7 +407,7 @@ class Log:
         Raises:
             StorageError: the log is offline, or cannot be read.
         """
-        return compaction.due(self._state, self._config, now_ms, high_watermark)
+        return compaction.due(self._state, self._durability, self._config, now_ms, high_watermark)
 
     def compact(self, due: plans.Plan, work: compaction.Work) -> compaction.Compacted:
         """Compacts the log: of each key the newest record stays, at its offset. Callable from another thread;

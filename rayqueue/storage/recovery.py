@@ -381,3 +381,18 @@ class Recovery:
             if error.errno not in PASSING:
                 raise
             _log.warning("no room for a checkpoint in %s", self._directory)
+
+
+def rebuild_index(files: FileSystem, segment: Segment, schema: pa.Schema) -> None:
+    """Makes the index of a closed segment again from its data file, as far as that goes.
+
+    Raises:
+        OSError: the files cannot be read or written.
+    """
+    size = segment.extent.size
+    recovery = Recovery(files, os.path.dirname(segment.path(DATA_SUFFIX)), schema, recovery_point=segment.next_offset)
+    found = recovery.found(segment.base_offset, files.map(segment.path(DATA_SUFFIX), size))
+    replace_file(files, segment.path(INDEX_SUFFIX), found.entries.tobytes())
+    segment.release()
+    last = int(found.entries[-1]["last_offset"]) + 1 if len(found.entries) else segment.base_offset
+    segment.publish(Extent(len(found.entries), size), last, NO_TIMESTAMP)

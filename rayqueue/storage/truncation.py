@@ -38,7 +38,7 @@ def truncate(state: LogState, durability: Durability, offset: int) -> None:
             entries = durability.checked_entries(segment)
             kept = entries[: segment.view().row_of(offset, len(entries))]
         except OSError as error:
-            raise _failed(state, error) from error
+            raise _failed(state, durability, error) from error
         end = int(kept[-1]["last_offset"]) + 1 if len(kept) else segment.base_offset
         if end <= state.log_start:
             # Cut back exactly to its start, the log keeps the leader epochs and producers of the records deleted below:
@@ -59,12 +59,12 @@ def _cut(state: LogState, durability: Durability, row: int, kept: Entries, end: 
     segment, beside = state.segments[row], dict[str, str]()
     left = state.segments[:row]
     try:
-        _pin(state.segments[row:])
+        _pin(durability, state.segments[row:])
         if len(kept):
             _write_anew(state, segment, kept, beside)
         durability.note_cut(end, state.log_start, end)
     except OSError as error:
-        raise _failed(state, error, beside) from error
+        raise _failed(state, durability, error, beside) from error
     try:
         _drop(state.segments[row + bool(len(kept)) :])
         for path, temporary in beside.items():
@@ -81,10 +81,10 @@ def _cut(state: LogState, durability: Durability, row: int, kept: Entries, end: 
 
 def _empty(state: LogState, durability: Durability, start: int, sound: int) -> None:
     try:
-        _pin(state.segments)
+        _pin(durability, state.segments)
         durability.note_cut(start, start, sound)
     except OSError as error:
-        raise _failed(state, error) from error
+        raise _failed(state, durability, error) from error
     try:
         _drop(state.segments)
         _settle(state, sound)
@@ -95,11 +95,13 @@ def _empty(state: LogState, durability: Durability, start: int, sound: int) -> N
     state.generation += 1
 
 
-def _failed(state: LogState, error: OSError, beside: dict[str, str] | None = None) -> StorageError:
+def _failed(
+    state: LogState, durability: Durability, error: OSError, beside: dict[str, str] | None = None
+) -> StorageError:
     """The error to raise when a step before the cut failed. On a full disk, or without a descriptor left, the log is as
     it was; after any other error it is offline."""
     if error.errno not in PASSING:
-        return state.go_offline(error)
+        return durability.refused(error)
     for segment in state.segments:
         segment.view().unpin()
     try:
@@ -110,10 +112,10 @@ def _failed(state: LogState, error: OSError, beside: dict[str, str] | None = Non
     return StorageError(f"the log in {state.directory} cannot be cut back: {error.strerror}; nothing has changed")
 
 
-def _pin(segments: tuple[Segment, ...]) -> None:
+def _pin(durability: Durability, segments: tuple[Segment, ...]) -> None:
     """Maps what will be replaced, see `Segment.pin`: a process without a descriptor left finds out before the cut."""
     for segment in segments:
-        segment.pin()
+        durability.with_indexes(segment.pin)
 
 
 def _write_anew(state: LogState, segment: Segment, kept: Entries, beside: dict[str, str]) -> None:

@@ -89,13 +89,16 @@ def facts(segments: Sequence[Segment]) -> list[plans.SegmentFacts]:
     ]
 
 
-def due(state: LogState, config: TopicConfig, now_ms: int, high_watermark: int) -> plans.Plan | None:
+def due(
+    state: LogState, durability: Durability, config: TopicConfig, now_ms: int, high_watermark: int
+) -> plans.Plan | None:
     """See `Log.compaction_due`."""
     state.check_online()
     if not config.compacted:
         return None
+    segments = [segment for segment in state.segments if segment.closed and segment.extent.entries]
     try:
-        closed = facts([segment for segment in state.segments if segment.closed and segment.extent.entries])
+        closed = durability.with_indexes(lambda: facts(segments))
     except OSError as error:
         raise StorageError(f"cannot read the log in {state.directory}: {error}") from error
     found = plans.plan(closed, state.compacted, high_watermark, now_ms, config)

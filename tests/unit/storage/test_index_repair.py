@@ -1,4 +1,4 @@
-"""An index that a reader makes again, beside a writer that cuts the log or closes it."""
+"""An index that a reader makes again, beside a writer that cuts the log or closes it; and one that is lost."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.protocol.index_entries import ENTRY_SIZE
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 from rayqueue.storage.log import Log
+from tests.unit.storage.compaction.harness import compact
 from tests.unit.storage.harness import EVERYTHING, FastFiles, config, expected, fill, names, values
 
 
@@ -62,3 +63,42 @@ def test_a_reader_makes_no_index_for_a_log_that_is_closed(tmp_path: Path) -> Non
     with pytest.raises(StorageError, match="closed"):
         log._durability.repair_index(segment)
     assert {path.name: path.read_bytes() for path in (tmp_path / "p").iterdir()} == before
+
+
+def without_indexes(directory: Path, lost: slice = slice(-1), **settings: object) -> Log:
+    """A log of 21 records that has lost indexes while it was idle: of all closed segments, unless told otherwise."""
+    log = opened(directory)
+    fill(log, 21)
+    log.close()
+    log = opened(directory, config(**settings))
+    log._state.release()
+    for name in names(directory, ".index")[lost]:
+        (directory / name).unlink()
+    return log
+
+
+@pytest.mark.parametrize("end", [0, 1])
+def test_a_cut_makes_lost_indexes_again(tmp_path: Path, end: int) -> None:
+    log = without_indexes(tmp_path)
+    assert log.truncate(end) == end and values(log) == expected(0, end)
+
+
+def test_a_cut_leaves_a_lost_index_of_the_active_segment_to_a_recovery(tmp_path: Path) -> None:
+    log = without_indexes(tmp_path, slice(-1, None))
+    with pytest.raises(StorageError, match="offline"):
+        log.truncate(1)
+    assert log.lost_file and values(opened(tmp_path)) == expected(0, 21)
+
+
+def test_retention_makes_lost_indexes_again(tmp_path: Path) -> None:
+    log = without_indexes(tmp_path, retention_ms=1)
+    assert log.enforce_retention(2_000, 21) and log.log_start_offset == 21
+
+
+def test_compaction_makes_lost_indexes_again(tmp_path: Path) -> None:
+    log = without_indexes(tmp_path, cleanup_policy="compact")
+    assert log.compaction_due(EVERYTHING // 2, 21) is not None
+    log._state.release()
+    (tmp_path / names(tmp_path, ".index")[0]).unlink()
+    done = compact(log, now_ms=EVERYTHING // 2)
+    assert done is not None and done.finished and values(log) == expected(0, 21)
