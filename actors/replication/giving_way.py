@@ -60,8 +60,14 @@ class GivingWay:
         except RayQueueError as error:
             log.debug("%r goes on without the records that it has lost: %s", partition, error)
 
-    def at(self, partition: HostedPartition, offset: int) -> None:
+    def at(self, partition: HostedPartition, offset: int, is_mended: Callable[[], bool] = lambda: False) -> bool:
         """Gives way, as the log cannot be read at `offset`. It waits for other replicas, so never on the loop.
+
+        Args:
+            is_mended: asked after the check of the others, by when a copy may be at hand.
+
+        Returns:
+            Whether it gives way; False: it is mended.
 
         Raises:
             CorruptRecord: the others could not fill the hole. BrokerNotAvailable: that is not known yet.
@@ -72,10 +78,13 @@ class GivingWay:
         try:
             feeders = _feeders(partition)
             self._check_feeders(partition, feeders, offset)
+            if is_mended():
+                return False
             if feeders != _feeders(partition) or offset < partition.first_offset:  # the check may take minutes
                 raise BrokerNotAvailable("the partition has changed while its logs were checked")
             partition.log.note_hole(offset)
             self._end_process(GivesWay(f"{partition.directory} cannot be read at offset {offset}, and is copied again"))
+            return True
         except (CorruptRecord, BrokerNotAvailable):
             self._give_up_start(partition)
             raise

@@ -60,6 +60,8 @@ class ReadRepair:
             OffsetOutOfRange, StorageError: as `Log.read` and `Log.restore`.
         """
         partition = self._partition
+        if partition.log.hole is not None:  # a retry may reach the next process before that has cut its log
+            raise NotLeaderOrFollower(f"{partition!r} has given way, and is to be copied again")
         offset = max(offset, partition.first_offset)  # the log may start inside the batch
         try:
             partition.check_held(offset)
@@ -67,7 +69,8 @@ class ReadRepair:
         except (CorruptRecord, BrokerNotAvailable) as error:
             log.error("%r: %s", partition, error)
             try:
-                partition.giving_way.at(partition, offset)
+                if not partition.giving_way.at(partition, offset, lambda: self._is_mended(offset)):
+                    return
             except (CorruptRecord, BrokerNotAvailable) as refusal:
                 if offset < partition.first_offset:
                     return  # it counts as deleted by now
@@ -97,6 +100,16 @@ class ReadRepair:
                     self.at(error.offset)
                 except BrokerNotAvailable as failure:
                     raise CorruptRecord(str(failure)) from failure
+
+    def _is_mended(self, offset: int) -> bool:
+        """Tries in place once more."""
+        try:
+            self._partition.check_held(offset)
+            self._in_place(offset)
+        except (CorruptRecord, BrokerNotAvailable) as error:
+            log.info("%r, at the second attempt: %s", self._partition, error)
+            return False
+        return True
 
     def _in_place(self, offset: int) -> int:
         """The offset up to which the log is sound now."""

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 
@@ -15,7 +15,7 @@ import rayqueue
 from rayqueue.actors.replication import read_repair, replica_actions
 from rayqueue.actors.replication.giving_way import GivingWay
 from rayqueue.actors.replication.partition_queries import measure
-from rayqueue.errors import BrokerNotAvailable, CorruptRecord
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower
 from rayqueue.protocol.messages.logs import MeasureQuery, MeasureRequest
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log
@@ -329,3 +329,23 @@ def test_a_check_of_replicas_that_are_in_sync_no_more_counts_for_nothing(replica
     with patch.object(GivingWay, "_check_feeders", meanwhile), pytest.raises(BrokerNotAvailable, match="has changed"):
         partition.giving_way.at(partition, 3)
     assert partition.log.hole is None
+
+
+def test_nobody_gives_way_for_a_copy_that_was_only_slow(replicas: Replicas) -> None:
+    leader = replicas.order[0]
+    (partition,) = replicas.cluster.replicas[leader, 0]._table
+    replicas.damage(leader, VALUES[0])
+    answers = [BrokerNotAvailable("slow"), BrokerNotAvailable("slow"), DEFAULT]
+    with patch.object(replica_actions, "read_batch", wraps=read_repair.read_batch, side_effect=answers):
+        partition.repair().at(0)
+    assert partition.log.hole is None and replicas.find(leader, VALUES[0])
+
+
+def test_a_replica_that_has_a_hole_to_cut_off_does_not_give_way_again(replicas: Replicas) -> None:
+    follower = replicas.order[1]
+    (partition,) = replicas.cluster.replicas[follower, 0]._table
+    replicas.files(follower, "arrow")[0].unlink()
+    partition.log.note_hole(0)
+    with patch.object(GivingWay, "at") as gives_way, pytest.raises(NotLeaderOrFollower):
+        partition.repair().at(0)
+    gives_way.assert_not_called()
