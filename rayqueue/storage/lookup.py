@@ -73,6 +73,12 @@ class Lookup:
         row = len(segments) - 1
         if row >= 0 and offset < segments[row].base_offset:
             row = segment_row(segments, offset)
+        if row < 0 and segments and offset >= self._state.log_start:  # records were deleted up to a hole, or into it
+            first = segments[0].base_offset
+            raise CorruptRecord(
+                f"offsets {offset} to {first - 1} are missing from {self._state.directory}: "
+                f"seek to {first}, or delete the records before it"
+            )
         if row < 0:  # deleted since the caller looked at the log start
             raise OffsetOutOfRange(f"offset {offset} was deleted; the log starts at {self._state.log_start}")
         segment = segments[row]

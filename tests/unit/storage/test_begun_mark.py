@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from rayqueue.errors import CorruptRecord
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.storage.files import AppendFile
 from rayqueue.storage.log import Log
@@ -208,3 +209,15 @@ def test_a_log_lacks_records_until_its_accepted_hole_is_gone(tmp_path: Path, how
     getattr(log, how)(int(segments[number].stem))
     assert not log.lacks_records
     assert not opened(tmp_path).lacks_records, "also after a kill"
+
+
+@pytest.mark.parametrize("inside", [0, 1])
+def test_a_start_in_a_hole_is_missing_and_not_out_of_range(tmp_path: Path, inside: int) -> None:
+    """Whoever is told that it is out of range goes to the start, which is here."""
+    hole, after = (int(path.stem) for path in with_accepted_hole(tmp_path)[3:5])
+    log = opened(tmp_path)
+    start = log.delete_before(hole + inside)
+    with pytest.raises(CorruptRecord, match=f"seek to {after}"):
+        log.read(start, 1, after + 3)
+    log.delete_before(after)
+    assert log.read(after, 1, after + 3) is not None and not log.lacks_records
