@@ -157,11 +157,12 @@ class SegmentView:
         return int(np.searchsorted(self.entries(count)["last_offset"], offset))
 
     def slice(self, offset: int, max_bytes: int, limit: int, extent: Extent) -> LogSlice | None:
-        """Batches from the one containing `offset` on: see `Log.read`.
+        """Batches from the one containing `offset` on: see `Log.read`. They end before damage that lies further on:
+        a repair is asked for at the offset that fails, and looks only so far from there.
 
         Raises:
-            IndexDamaged: an entry involved does not hold together.
-            CorruptRecord: the data file is shorter than the index says, or the offset is missing from the segment.
+            IndexDamaged: the first entry does not hold together, or the search has gone astray.
+            CorruptRecord: the data file ends before the first batch does.
         """
         entries = self.entries(extent.entries)
         last_offsets, positions = entries["last_offset"], entries["position"]
@@ -180,13 +181,18 @@ class SegmentView:
         if whole == end - first - 1 and positions[end - 1] + entries["length"][end - 1] <= start + max_bytes:
             whole += 1
         chosen = entries[first : first + max(1, whole)]
-        _check(chosen)
+        if (sound := sound_entries(chosen)) < len(chosen):
+            if not sound:
+                raise IndexDamaged
+            chosen = chosen[:sound]
         last = chosen[-1]
         base_offset, next_offset = int(chosen[0]["base_offset"]), int(last["last_offset"]) + 1
         length = int(last["position"]) + int(last["length"]) - start
         if base_offset > offset or next_offset > limit:
             raise IndexDamaged
         if start + length > extent.size:
+            if len(chosen) > 1:
+                return self.slice(offset, 1, limit, extent)
             raise CorruptRecord(
                 f"{self.data_path} is cut short: offsets {base_offset} to {next_offset - 1} end at byte "
                 f"{start + length} of {extent.size}; skip them, or bring the file back from a copy"

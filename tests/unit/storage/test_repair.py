@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from rayqueue.errors import CorruptRecord, StorageError
+from rayqueue.protocol.index_entries import ENTRY_SIZE
 from rayqueue.storage.log import Log
 from rayqueue.storage.reader import LogSlice
 from rayqueue.storage.repair import damaged_entries
@@ -119,6 +120,28 @@ def test_the_writer_puts_no_empty_file_in_the_place_of_a_lost_one(
     again = open_log(tmp_path)
     assert again.is_short == (suffix == "arrow")
     assert values(again) == expected(0, int(lost.stem) if again.is_short else 21)
+
+
+def test_a_read_ends_before_a_damaged_entry_and_the_next_one_fails_there(tmp_path: Path) -> None:
+    log = open_log(tmp_path)
+    fill(log, 20)
+    FastFiles().overwrite(str(min(tmp_path.glob("*.index"))), 15 * ENTRY_SIZE + 30, b"!")
+    assert read(log, 0, 1 << 20).next_offset == 15
+    with pytest.raises(CorruptRecord):
+        read(log, 15)
+
+
+def test_what_stands_before_a_missing_end_is_read(tmp_path: Path) -> None:
+    log = open_log(tmp_path, segment_bytes=4096)
+    fill(log, 20)
+    log.close()
+    first, second, *_ = sorted(tmp_path.glob("*.arrow"))
+    os.truncate(first, first.stat().st_size - 100)
+    log, offset = open_log(tmp_path), 0
+    with pytest.raises(CorruptRecord, match="cut short"):
+        while True:
+            offset = read(log, offset, 1 << 20).next_offset
+    assert offset == int(second.stem) - 1
 
 
 def test_a_lost_start_counts_as_deleted_once_somebody_deletes_it(tmp_path: Path) -> None:
