@@ -16,7 +16,6 @@ from rayqueue.channels.data_channel import DataChannel
 from rayqueue.channels.repair import REPAIR_TIMEOUT_S
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RayQueueError, StorageError
 from rayqueue.protocol.messages.logs import CheckedLog, RepairRequest
-from rayqueue.protocol.messages.metadata import Endpoint
 
 if TYPE_CHECKING:
     from rayqueue.actors.replication.hosted_partition import HostedPartition
@@ -91,44 +90,56 @@ class GivingWay:
         finally:
             self._trying.release()
 
-    def _check_feeders(self, partition: HostedPartition, feeders: list[Endpoint], offset: int) -> None:
-        peers, own = partition.peers, partition.log
+    def _check_feeders(self, partition: HostedPartition, feeders: list[int], offset: int) -> None:
+        own = partition.log
+        if len(partition.assignment.replicas) == 1:
+            raise CorruptRecord("no other replica")
         if not feeders:
-            raise BrokerNotAvailable("no other replica is in sync") if peers else CorruptRecord("no other replica")
-        for peer in feeders:
-            found = self._check(partition, peer, offset)
+            raise BrokerNotAvailable("no other replica is in sync")
+        for broker_id in feeders:
+            found = self._check(partition, broker_id, offset)
             if found.lacks_records or found.log_start > offset:  # this one would give way again and again
-                raise CorruptRecord(f"broker {peer.broker_id} lacks records, too: if a replica is whole, have it lead")
-            self._check(partition, peer, self._checked_last)
-        for peer in feeders:
+                raise CorruptRecord(f"broker {broker_id} lacks records, too: if a replica is whole, have it lead")
+            self._check(partition, broker_id, self._checked_last)
+        for broker_id in feeders:
             self._checked_last, committed, end = own.deleted_below, partition.high_watermark, own.log_end_offset
             while self._checked_last < end:
-                following = self._check(partition, peer, self._checked_last).next_offset
+                following = self._check(partition, broker_id, self._checked_last).next_offset
                 if following <= self._checked_last:
                     break  # its log ends there
                 self._checked_last = following
             if self._checked_last < committed:
-                raise BrokerNotAvailable(f"the log of broker {peer.broker_id} ends before what is committed")
+                raise BrokerNotAvailable(f"the log of broker {broker_id} ends before what is committed")
 
     def _give_up_start(self, partition: HostedPartition) -> None:
         """First records that no replica holds any more count as deleted: nobody has to wait for them."""
         own = partition.log
         first, start = own.deleted_below, own.log_start_offset
         if first < start:
-            held = min([start, *(self._check(partition, peer, -1).log_start for peer in partition.peers.values())])
+            held = min([start, *(self._check(partition, broker_id, -1).log_start for broker_id in _others(partition))])
             if first < held:
                 log.error("%r: no replica holds offsets %d to %d any more", partition, first, held - 1)
                 own.give_up(held)
 
-    def _check(self, partition: HostedPartition, peer: Endpoint, offset: int) -> CheckedLog:
+    def _check(self, partition: HostedPartition, broker_id: int, offset: int) -> CheckedLog:
+        peer = partition.peers.get(broker_id)
+        if peer is None:
+            raise BrokerNotAvailable(f"the replica actor of broker {broker_id} has not registered yet")
         channel = DataChannel(peer.host, peer.port, self._token)
         request = RepairRequest(partition.topic_id, partition.partition, offset)
         try:
             return channel.call("check_log", request, CheckedLog, REPAIR_TIMEOUT_S)
         except RayQueueError as error:
             kind = CorruptRecord if isinstance(error, CorruptRecord) else BrokerNotAvailable
-            raise kind(f"broker {peer.broker_id}: {error}") from error
+            raise kind(f"broker {broker_id}: {error}") from error
 
 
-def _feeders(partition: HostedPartition) -> list[Endpoint]:
-    return [peer for broker_id, peer in partition.peers.items() if broker_id in partition.feeders]
+def _others(partition: HostedPartition) -> list[int]:
+    """The brokers of the other replicas; also those that are not among the `peers` yet."""
+    return [one for one in partition.assignment.replicas if one != partition.replica.broker_id]
+
+
+def _feeders(partition: HostedPartition) -> list[int]:
+    """Who may feed it if it gives way: its leader, or else the others in sync."""
+    assignment, others = partition.assignment, _others(partition)
+    return [assignment.leader] if assignment.leader in others else [one for one in others if one in assignment.isr]

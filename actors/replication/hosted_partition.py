@@ -7,7 +7,7 @@ its attributes, and the properties of `replica`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -66,7 +66,7 @@ class HostedPartition:
 
     Attributes:
         peers: the processes of the other replicas by broker id, as far as they are known.
-        feeders: who may feed it if it gives way: its leader, or the ISR if it leads.
+        assignment: the last that the metadata log gave.
         high_watermark, leading: as the machine has them; other threads may look.
     """
 
@@ -103,7 +103,7 @@ class HostedPartition:
         self.closed = False
         self.refusal = ""  # once it is closed: the name of the error for late callers
         self.peers: dict[int, Endpoint] = {}
-        self.feeders: Sequence[int] = ()
+        self.assignment = ev.Assignment(ev.NO_LEADER, -1, -1, [], [], {})
         self.giving_way = GivingWay(hands.token, hands.end_process)
         self._hands = hands
         self._followers = FedFollowers()
@@ -228,7 +228,7 @@ class HostedPartition:
     @property
     def first_offset(self) -> int:
         """Where the partition starts for clients: before this log, if that has lost what others may hold."""
-        return self.log.deleted_below if self.peers else self.log.log_start_offset
+        return self.log.deleted_below if len(self.assignment.replicas) > 1 else self.log.log_start_offset
 
     def check_held(self, offset: int) -> None:
         """Raises CorruptRecord where a client would take records that are lost here for deleted, and skip them."""
@@ -326,8 +326,7 @@ class HostedPartition:
 
     def assign(self, assignment: ev.Assignment, peers: dict[int, Endpoint], now_ms: int, wall_ms: int) -> None:
         """Takes an assignment from the metadata log."""
-        self.peers = peers
-        self.feeders = [assignment.leader] if assignment.leader in peers else assignment.isr
+        self.assignment, self.peers = assignment, peers
         self.step(ev.Assign(assignment), now_ms, wall_ms)
         self.notify()
         self.giving_way.look(self)

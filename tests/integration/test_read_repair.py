@@ -318,13 +318,26 @@ def test_a_start_that_all_have_lost_counts_as_deleted(replicas: Replicas) -> Non
         assert [message.value for message in consumer] == VALUES[start:]
 
 
+def test_a_lost_start_waits_for_a_replica_that_has_not_registered(replicas: Replicas) -> None:
+    leader, *others = replicas.order
+    with patch.object(GivingWay, "look"):
+        replicas.lead_with_hole(others, 0)
+        replicas.await_in_sync(3)
+        (partition,) = replicas.cluster.replicas[leader, 0]._table
+        eventually(lambda: len(partition.replica._isr) == 3, TIMEOUT_S)
+        partition.peers = {}
+        with pytest.raises(BrokerNotAvailable, match="not registered"):
+            partition.repair().at(0)
+        assert partition.first_offset == partition.log.deleted_below == 0
+
+
 def test_a_check_of_replicas_that_are_in_sync_no_more_counts_for_nothing(replicas: Replicas) -> None:
     leader, follower, _ = replicas.order
     (partition,) = replicas.cluster.replicas[leader, 0]._table
 
     def meanwhile(*_: object) -> None:
         replicas.cluster.stop_replica(follower)
-        eventually(lambda: follower not in partition.feeders, TIMEOUT_S)
+        eventually(lambda: follower not in partition.assignment.isr, TIMEOUT_S)
 
     with patch.object(GivingWay, "_check_feeders", meanwhile), pytest.raises(BrokerNotAvailable, match="has changed"):
         partition.giving_way.at(partition, 3)
