@@ -75,11 +75,13 @@ class GivingWay:
         if not self._trying.acquire(blocking=False):
             raise NotLeaderOrFollower(f"{partition!r} is damaged, and waits for the others to check their logs")
         try:
-            feeders = _feeders(partition)
+            feeders, isr = _feeders(partition), partition.assignment.isr
+            self._check_spared(partition, isr)
             self._check_feeders(partition, feeders, offset)
             if is_mended():
                 return False
-            if feeders != _feeders(partition) or offset < partition.first_offset:  # the check may take minutes
+            has_changed = feeders != _feeders(partition) or isr != partition.assignment.isr
+            if has_changed or offset < partition.first_offset:  # the check may take minutes
                 raise BrokerNotAvailable("the partition has changed while its logs were checked")
             partition.log.note_hole(offset)
             self._end_process(GivesWay(f"{partition.directory} cannot be read at offset {offset}, and is copied again"))
@@ -89,6 +91,21 @@ class GivingWay:
             raise
         finally:
             self._trying.release()
+
+    def _check_spared(self, partition: HostedPartition, isr: list[int]) -> None:
+        """Raises BrokerNotAvailable if the ISR needs this replica, and all that could take its place are away. One that
+        answers is not waited for: this very damage may keep it from catching up."""
+        if partition.replica.broker_id not in isr or len(isr) > partition.config.min_insync_replicas:
+            return
+        away = []
+        for broker_id in set(_others(partition)).difference(isr):
+            try:
+                self._check(partition, broker_id, -1)
+                return
+            except BrokerNotAvailable as error:
+                away.append(str(error))
+        if away:
+            raise BrokerNotAvailable(f"fewer than min.insync.replicas would be in sync, and {'; '.join(away)}")
 
     def _check_feeders(self, partition: HostedPartition, feeders: list[int], offset: int) -> None:
         own = partition.log

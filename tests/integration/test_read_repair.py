@@ -249,6 +249,22 @@ def test_a_leader_that_cannot_feed_a_new_follower_gives_way(replicas: Replicas) 
     replicas.await_whole(follower)
 
 
+def test_a_leader_that_the_isr_needs_gives_way_only_once_the_third_replica_is_back(replicas: Replicas) -> None:
+    """That one has lost all, and cannot catch up before the leader has given way."""
+    leader, _, third = replicas.order
+    (partition,) = replicas.cluster.replicas[leader, 0]._table
+    replicas.empty(third)
+    eventually(lambda: third not in partition.assignment.isr, TIMEOUT_S)
+    replicas.files(leader, "arrow")[0].unlink()
+    partition.log._state.release()
+    with pytest.raises(BrokerNotAvailable, match="min.insync.replicas"):
+        partition.repair().at(0)
+    assert partition.log.hole is None
+    replicas.cluster.start_replica(third)
+    replicas.await_whole(leader)
+    replicas.await_whole(third)
+
+
 def test_a_replica_gives_way_where_the_others_hold_the_records_in_other_bytes(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
