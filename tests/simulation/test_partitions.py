@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+
 import pytest
 
 from tests.simulation.partitions.mutants import MUTANTS
@@ -42,6 +45,15 @@ def test_records_that_a_disk_has_lost_are_not_lost_where_another_has_them() -> N
 def test_the_same_seed_is_the_same_run() -> None:
     first, second = Simulation(7, trace=True).run(), Simulation(7, trace=True).run()
     assert first.trace == second.trace and first.faults == second.faults
+
+
+def test_a_run_that_is_over_does_not_stay_in_memory() -> None:
+    simulation = Simulation(7)
+    simulation.run()
+    world = weakref.ref(simulation.world)
+    del simulation
+    gc.collect()
+    assert world() is None
 
 
 # The faults that bring a bug to light soonest; each is found by the usual mix of faults too, in more seeds.

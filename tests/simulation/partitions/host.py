@@ -61,7 +61,8 @@ class Host:
         self.log = MemoryLog()
         self.disk_full = False
         self.slow_us = 0
-        self.flushes = self.failed_writes = self.streams = 0
+        self.flushes = self.failed_writes = 0
+        self.streams: list[Stream] = []  # all that it ever had as a follower: a leader may hold their `ref`
 
     # --- the process -------------------------------------------------------------------------------------------------
 
@@ -201,10 +202,11 @@ class Host:
     def _follow(self, effect: ev.Follow) -> None:
         self._unfollow()
         world = self.world
-        self.stream = Stream(self.scheduler, self.random, world.network, self, effect.leader, effect.leader_epoch)
-        self.broker.streams.append(self.stream)
+        stream = Stream(self.scheduler, self.random, world.network, self, effect.leader, effect.leader_epoch)
+        self.stream = stream
+        self.broker.streams.append(stream)
         asked = effect.leader_epoch, effect.offset, effect.last_epoch
-        self.stream.send(True, ev.FollowFrom(self.broker_id, self.incarnation, *asked, self.stream.number, self.stream))
+        stream.send(True, ev.FollowFrom(self.broker_id, self.incarnation, *asked, stream.number, stream.ref))
 
     def _unfollow(self, effect: ev.Unfollow | None = None) -> None:
         stream, self.stream = self.stream, None
@@ -306,7 +308,7 @@ class Host:
                 return None
             self.stream = None
             return ev.FeedLost(gone.stream.epoch)
-        return ev.FollowEnded(gone.stream.follower.broker_id, gone.stream)
+        return ev.FollowEnded(gone.stream.follower.broker_id, gone.stream.ref)
 
 
 def describe(what: Any) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
+from weakref import proxy
 
 import msgspec
 
@@ -40,6 +41,8 @@ class Stream:
     Attributes:
         leader: broker id.
         number: rises with every stream of its follower, so that a leader knows an old one that is heard late.
+        ref: what stands for it in events and effects. It is weak because the garbage collector does not look into
+            those (`gc=False`): a cycle through one would keep the whole run in memory for ever.
         ends: the processes at the follower's and the leader's end; the latter is bound by the first packet.
     """
 
@@ -47,8 +50,9 @@ class Stream:
         self, scheduler: Scheduler, random: Random, network: Network, follower: Host, leader: int, epoch: int
     ) -> None:
         self.follower, self.leader, self.epoch = follower, leader, epoch
-        follower.streams += 1
-        self.number = follower.streams
+        follower.streams.append(self)
+        self.number = len(follower.streams)
+        self.ref = proxy(self)
         self._scheduler, self._random, self._network = scheduler, random, network
         self.ends: list[Process | None] = [follower.process, None]
         self.open = [True, True]
