@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable
-from functools import partial
 from random import Random
 from typing import Any, Protocol
 
@@ -76,7 +75,7 @@ class Disk:
         self.slow_syncs += self.extra_us > 0
         span = self.latency_us_max - self.latency_us_min
         delay = self.latency_us_min + int(self._random.random() * span) + self.extra_us
-        self._scheduler.after(delay, partial(self._synced, self._crashes, len(self._pending)))
+        self._scheduler.after(delay, self._synced, self._crashes, len(self._pending))
 
     def _synced(self, crashes: int, count: int) -> None:
         if crashes != self._crashes:

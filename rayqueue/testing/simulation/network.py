@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -62,7 +61,7 @@ class Network:
         delay_us += self.delay_us_min + int(self._random() * (self.delay_us_max - self.delay_us_min))
         if self._slow:
             delay_us += self._slow.get(link, 0)
-        self._scheduler.after(delay_us, partial(self._deliver, link, message))
+        self._scheduler.after(delay_us, self._deliver, link, message)
 
     def _deliver(self, link: Link, message: Any) -> None:
         if self._cuts and link in self._cuts:

@@ -72,17 +72,18 @@ class Process:
         while self._events and self.alive and not self.paused:
             self._perform(self._step(self._events.popleft(), self._clock.now_ms()))
         self._inside = False
-        self._sleep()
-
-    def _sleep(self) -> None:
         deadline = self._machine.next_deadline_ms()
-        if deadline is None or not self.alive:
-            return
-        wake_us = max(self._clock.virtual_us(deadline), self._scheduler.now_us + 1)
+        if deadline is not None and self.alive:
+            self._sleep(deadline)
+
+    def _sleep(self, deadline_ms: int) -> None:
+        wake_us = self._clock.virtual_us(deadline_ms)
+        if wake_us <= self._scheduler.now_us:
+            wake_us = self._scheduler.now_us + 1
         # A wake that is scheduled earlier finds the deadline not reached and sleeps on: cheaper than taking it back.
         if self._wake_us is None or wake_us < self._wake_us:
             self._wake_us = wake_us
-            self._scheduler.at(wake_us, lambda: self._wake(wake_us))
+            self._scheduler.at(wake_us, self._wake, wake_us)
 
     def _wake(self, wake_us: int) -> None:
         if wake_us != self._wake_us:
@@ -91,10 +92,12 @@ class Process:
         if not self.alive or self.paused:
             return
         deadline = self._machine.next_deadline_ms()
-        if deadline is not None and deadline <= self._clock.now_ms():
+        if deadline is None:
+            return
+        if deadline <= self._clock.now_ms():
             self.post(self._tick)
         else:
-            self._sleep()
+            self._sleep(deadline)
 
     def pause(self) -> None:
         """SIGSTOP."""

@@ -110,7 +110,7 @@ class Broker:
             return
         if not self.paused:
             self._send(Beat(self.broker_id, self.incarnation, self.metadata.index))
-        self.world.scheduler.after(BEAT_US, partial(self._beat, start))
+        self.world.scheduler.after(BEAT_US, self._beat, start)
 
     def _send(self, message: Any) -> None:
         self.world.network.send(self.broker_id, COORDINATOR, message)

@@ -103,8 +103,7 @@ class Producer(Client):
         host = self._leader(self._partition)
         if host is not None:
             self.world.network.send(self.name, host.broker_id, self._asked())
-        attempt = self._attempts
-        self.world.scheduler.after(ANSWER_US, lambda: self._timeout(number, attempt))
+        self.world.scheduler.after(ANSWER_US, self._timeout, number, self._attempts)
 
     def _asked(self) -> Request:
         """The batch says which leader epoch its producer knows: a leader of before must not judge its sequence."""

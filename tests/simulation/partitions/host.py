@@ -137,9 +137,8 @@ class Host:
         self._unwritten.append(effect.header)
         if not self._write_due:
             self._write_due = True
-            process = self.process
             delay_us = 10 + int(self.random.random() * 140) + self.slow_us
-            self.scheduler.after(delay_us, lambda: process.post(WRITE))
+            self.scheduler.after(delay_us, self.process.post, WRITE)
 
     def _write(self) -> ev.Written | ev.WriteFailed | None:
         self._write_due = False
