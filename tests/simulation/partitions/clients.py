@@ -169,14 +169,15 @@ class Consumer(Client):
 
     def _poll(self, host: Host) -> None:
         log, mark = host.log, host.machine.high_watermark
-        if host.machine.leading and host.machine.committed_in_epoch:
+        leading = host.machine.leading
+        if leading and host.machine.committed_in_epoch:
             state = self.world.coordinator.partitions[self.partition]
             if state.leader_epoch == host.machine.leader_epoch:
                 assert mark >= self.offset, f"the high watermark falls from {self.offset} to {mark} for {self.name}"
-        if self.offset > log.end or not host.machine.leading:
+        if self.offset > log.end or not leading:
             self._believed.clear()
         if self.offset < log.start:
-            if not log.batches and not host.machine.leading:
+            if not log.batches and not leading:
                 return  # it has just been emptied, maybe to begin inside of a batch
             self.offset = log.start
             if log.batches and log.batches[0].base_offset < log.start:

@@ -313,7 +313,7 @@ class Coordinator:
     def _step(self, event: Event, now_ms: int) -> Sequence[Effect]:
         end = self.machine.end
         effects = self.machine.step(event, now_ms, 0)
-        if self.machine.end != end or isinstance(event, WatchStarted | WatchEnded):
+        if self.machine.end != end or type(event) in (WatchStarted, WatchEnded):
             self.machine.validate()
         if self._world.trace.on:
             self._world.trace.add(f"coord {self.epoch}", f"<- {event}")

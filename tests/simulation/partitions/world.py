@@ -39,10 +39,7 @@ class World:
         self.producers = [Producer(self, f"producer {n}", think_us, n) for n in range(PRODUCERS)]
         self.producers += [Producer(self, f"loose {n}", think_us, NO_PRODUCER) for n in range(LOOSE_PRODUCERS)]
         self.consumers = [Consumer(self, f"consumer {n}", think_us, n % PARTITIONS) for n in range(CONSUMERS)]
-
-    @property
-    def clients(self) -> list[Client]:
-        return [*self.producers, *self.consumers]
+        self.clients: list[Client] = [*self.producers, *self.consumers]
 
     def reply(self, host: Host, reply: ev.Reply) -> None:
         """A leader answers a producer."""
