@@ -173,8 +173,10 @@ class CoordinatorMachine:
     def next_deadline_ms(self) -> int | None:
         """When `Tick` is due, whatever else happens; None: nothing waits."""
         deadlines = [parked.deadline_ms for parked in self._parked.values()]
-        others = (self._sessions.next_deadline_ms(), self._upkeep.next_deadline_ms())
-        return min([*deadlines, *(one for one in others if one is not None)], default=None)
+        for other in (self._sessions.next_deadline_ms(), self._upkeep.next_deadline_ms()):
+            if other is not None:
+                deadlines.append(other)
+        return min(deadlines) if deadlines else None
 
     def is_watching(self, incarnation: str) -> bool:
         """Whether the process of this incarnation has a stream of the metadata log open."""

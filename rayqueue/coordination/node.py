@@ -78,6 +78,7 @@ class CoordinatorNode:
         self._calls: set[int] = set()  # that are not answered yet
         self._reads: dict[int, tuple[int, Any]] = {}  # by token: calls, and their answers, which wait for a majority
         self._changes: dict[int, str] = {}  # by token: of the membership, in words
+        self._has_stepped = False  # whether `machine` is new, or has taken an event, since it was last validated
         # Within a step:
         self._now_ms = self._wall_ms = 0
         self._for_quorum: deque[qe.Event] = deque()
@@ -109,9 +110,9 @@ class CoordinatorNode:
 
     def next_deadline_ms(self) -> int | None:
         """When `Tick` is due, whatever else happens; None: never."""
-        due = [self.quorum.next_deadline_ms()]
-        if self.machine is not None:
-            due += [self.machine.next_deadline_ms(), self._tending.due_ms]
+        if self.machine is None:
+            return self.quorum.next_deadline_ms()
+        due = (self.quorum.next_deadline_ms(), self.machine.next_deadline_ms(), self._tending.due_ms)
         return min((one for one in due if one is not None), default=None)
 
     def refusal(self) -> NotController:
@@ -160,6 +161,7 @@ class CoordinatorNode:
 
     def _step_machine(self, event: ev.Event) -> None:
         assert self.machine is not None
+        self._has_stepped = True
         for effect in self.machine.step(event, self._now_ms, self._wall_ms):
             match effect:
                 case ev.Append(records=records):
@@ -222,6 +224,7 @@ class CoordinatorNode:
     def _become_active(self, epoch: int) -> None:
         image = MetadataImage.load(self.image.dump(), self._around.config.topic_defaults)
         self.machine = CoordinatorMachine(self._around, image, epoch, self._address, self._now_ms, self._silent_ms())
+        self._has_stepped = True
         self._effects.append(Activated(epoch, image.end))
 
     def _step_down(self, reason: str) -> None:
@@ -250,5 +253,7 @@ class CoordinatorNode:
         if self.machine is None:
             assert not self._calls and not self._reads and not self._changes
         else:
-            self.machine.validate()
+            if self._has_stepped:  # most events are the quorum's alone
+                self._has_stepped = False
+                self.machine.validate()
             assert (self.machine.epoch, self.machine.committed) == (self.quorum.epoch, self.image.end)

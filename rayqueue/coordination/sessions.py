@@ -107,11 +107,13 @@ class Sessions:
 
     def expired(self, now_ms: int) -> list[Process]:
         """Processes whose deadline has passed; they count as gone from now on, once the caller has recorded it."""
+        if not self._deadlines:  # asked after each event
+            return []
         return sorted(key for key, deadline in self._deadlines.items() if now_ms >= deadline)
 
     def next_deadline_ms(self) -> int | None:
         """The first deadline; None: there is none."""
-        return min(self._deadlines.values(), default=None)
+        return min(self._deadlines.values()) if self._deadlines else None
 
     def validate(self) -> None:
         """Asserts the invariant."""

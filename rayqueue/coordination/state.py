@@ -311,26 +311,34 @@ class ClusterState:
 
     def validate(self) -> None:
         """Asserts every invariant."""
-        assert {t.topic_id: t.name for t in self.topics.values()} == {i: t.name for i, t in self.topics_by_id.items()}
-        assert self.partition_count == sum(len(t.partitions) for t in self.topics.values())
-        assert all(name == topic.name for name, topic in self.topics.items())
-        assert set(self.alive) <= set(self.brokers), "a state for a broker that never registered"
+        assert self.alive.keys() <= self.brokers.keys(), "a state for a broker that never registered"
         for (broker_id, slot), actor in self.replica_actors.items():
-            assert (actor.broker_id, actor.slot) == (broker_id, slot)
+            assert actor.broker_id == broker_id and actor.slot == slot
             assert 0 <= slot < self.brokers[broker_id].pool_size
-        assert self.lost <= set(self.replica_actors), "a process is lost that never was"
-        assert set(self.leaving) <= set(self.brokers)
-        assert set(self.group_actors) <= set(self.brokers)
-        assert all(broker_id == actor.broker_id for broker_id, actor in self.group_actors.items())
-        for topic, partition in self.partitions():
-            assert topic.partitions[partition.partition] is partition
-            validate_partition(partition)
-        for topic in self.topics.values():
-            assert topic.factors == Counter(len(replicas_before(one)) for one in topic.partitions)
-        moving = {(p.topic_id, p.partition) for _, p in self.partitions() if p.target}
-        assert moving == self.reassigning
-        unled = {(p.topic_id, p.partition) for _, p in self.partitions() if self.leader_actor(p) is None}
-        assert unled <= self.unled
+        assert self.replica_actors.keys() >= self.lost, "a process is lost that never was"
+        assert self.leaving.keys() <= self.brokers.keys()
+        for broker_id, group_actor in self.group_actors.items():
+            assert broker_id in self.brokers and broker_id == group_actor.broker_id
+        self._validate_topics()
+
+    def _validate_topics(self) -> None:
+        """In one pass: simulations ask after each event."""
+        assert len(self.topics) == len(self.topics_by_id)
+        count, moving = 0, set()
+        for name, topic in self.topics.items():
+            assert name == topic.name and self.topics_by_id.get(topic.topic_id) is topic
+            factors: dict[int, int] = {}
+            for number, partition in enumerate(topic.partitions):
+                assert partition.partition == number
+                validate_partition(partition)
+                factor = factor_of(partition)
+                factors[factor] = factors.get(factor, 0) + 1
+                if partition.target:
+                    moving.add((partition.topic_id, number))
+                assert (partition.topic_id, number) in self.unled or self.leader_actor(partition) is not None
+            assert topic.factors == factors
+            count += len(topic.partitions)
+        assert count == self.partition_count and moving == self.reassigning
 
 
 def _nobody_hears(incarnation: str) -> bool:
@@ -342,14 +350,18 @@ def validate_partition(partition: PartitionRecord) -> None:
     replicas = set(partition.replicas)
     assert replicas, "a partition without replicas"
     assert len(replicas) == len(partition.replicas) == len(partition.slots), "replicas stand twice or lack a slot"
-    assert set(partition.isr) <= replicas and set(partition.elr) <= replicas
-    assert not set(partition.isr) & set(partition.elr)
+    assert replicas.issuperset(partition.isr)
+    for one in partition.elr:
+        assert one in replicas and one not in partition.isr
     assert partition.leader == NO_LEADER or partition.leader in partition.isr
     assert partition.leader_epoch >= 0 and partition.partition_epoch >= 0
     assert partition.unclean_epoch <= partition.leader_epoch
-    assert all(slot >= 0 for slot in partition.slots)
-    unclean = [one.broker_id for one in partition.unclean]
-    assert len(set(unclean)) == len(unclean), "a replica that started uncleanly stands twice"
+    assert min(partition.slots) >= 0
+    if partition.unclean:
+        unclean = {one.broker_id for one in partition.unclean}
+        assert len(unclean) == len(partition.unclean), "a replica that started uncleanly stands twice"
+    if not partition.target and not partition.adding:
+        return  # the rest is of a reassignment
     before, target = replicas_before(partition), set(partition.target)
     assert before and partition.replicas == [*before, *partition.adding], "those that are being added stand last"
     assert target <= replicas and len(target) == len(partition.target)

@@ -57,7 +57,7 @@ class Upkeep:
         due = [*self._leaderless.values(), *self._leaving.values()]
         if self._balance_ms is not None:
             due.append(self._balance_ms)
-        return min(due, default=None)
+        return min(due) if due else None
 
     def due(self, end: int, now_ms: int) -> Iterator[list[Record]]:
         """What is to be done now, record batch by record batch.
@@ -71,7 +71,8 @@ class Upkeep:
             leaving = self._state.leaving.items()
             self._leaving = {process: self._leaving.get(process, now_ms + STAYS_AFTER_MS) for process in leaving}
             self._looked_at = end
-        yield from self._elected(now_ms)
+        if self._leaderless:
+            yield from self._elected(now_ms)
         for process in [process for process, due_ms in self._leaving.items() if now_ms >= due_ms]:
             del self._leaving[process]
             yield [BrokerLeavingRecord(process[0], "")]

@@ -303,8 +303,10 @@ class Leader:
         """Asserts every invariant."""
         node, log = self._node, self._node.log
         assert node.vote == node.me and node.epoch == self.epoch
-        members = (*log.membership.voters, *log.membership.learners)
-        assert list(self.peers) == [voter for voter in members if voter != node.me]
+        others = [*log.membership.voters, *log.membership.learners]
+        if node.me in others:
+            others.remove(node.me)
+        assert list(self.peers) == others
         for peer in self.peers.values():
             peer.validate(log.end, node.config.inflight_max)
         if self.tokens:
