@@ -116,11 +116,6 @@ class LeaderLink:
 
     # --- the loop ---------------------------------------------------------------------------------------------------
 
-    @property
-    def ended(self) -> bool:
-        """It is broken; a new one is needed."""
-        return self._ended
-
     def follow(self, partition: HostedPartition, effect: ev.Follow) -> int:
         """Subscribes; gives the subscription's number, 0 when the link has just ended."""
         with self._lock:

@@ -47,7 +47,9 @@ class LeaderLinks:
             partition.later(ev.FeedLost(effect.leader_epoch))
             return
         link = self._links.get(leader)
-        if link is None or link.ended:
+        # One that has ended stays until the end of the turn: else each partition of a leader that is gone would try to
+        # connect by itself.
+        if link is None:
             self._opened += 1
             hello = msgspec.structs.replace(self._hello, number=self._opened)
             before = self._last.get((leader.host, leader.port))

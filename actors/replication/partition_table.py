@@ -43,9 +43,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Inside = Callable[[Callable[[], None]], None]
-# Opened logs are handed to the loop in groups, at intervals of this: waiting for the loop after each log would take
-# longer than opening it. A log that takes long to recover delays only those of its own group.
+# Partitions are handed to the loop in groups, at intervals of this: waiting for the loop after each one would take
+# longer than opening its log. One that takes long to recover delays only those of its own group.
 HAND_OVER_S = 0.01
+HAND_OVER_MAX = 256  # partitions in one turn: the others are served in between
 # How long to wait for another process that still has a log open which belongs to this actor now. That process closes
 # the log once it has read the same metadata.
 IN_USE_S = 10.0
@@ -77,12 +78,13 @@ class _Told(NamedTuple):
 
     assignment: ev.Assignment
     peers: dict[int, Endpoint]
+    config: TopicConfig
 
 
-def _told(state: ClusterState, record: PartitionRecord, me: int) -> _Told:
+def _told(state: ClusterState, record: PartitionRecord, me: int, config: TopicConfig) -> _Told:
     others = (one for one in actors_of(state, record) if one.broker_id != me)
     peers = {one.broker_id: Endpoint(one.broker_id, one.host, one.port, one.incarnation) for one in others}
-    return _Told(assignment_of(state, record, me), peers)
+    return _Told(assignment_of(state, record, me), peers, config)
 
 
 class PartitionTable:
@@ -120,8 +122,8 @@ class PartitionTable:
         self._limits = limits
         self._hosted: dict[Key, HostedPartition] = {}
         self.failed: dict[Key, RayQueueError] = {}
-        self._opened: dict[Key, tuple[HostedPartition, _Told]] = {}  # by the follower's thread, not in the loop yet
-        self._opened_s = 0.0  # when the first of them was
+        self._settled: dict[Key, tuple[HostedPartition, _Told]] = {}  # by the follower's thread, not in the loop yet
+        self._settled_s = 0.0  # when the first of them was
         self._registered = False
         self._state: ClusterState | None = None
         self._locks = PartitionLocks(root)
@@ -179,9 +181,12 @@ class PartitionTable:
         facts: dict[bytes, _Facts] = {}
         # Partitions that are open here come first: another replica actor may wait for this one to close a log, while
         # this one waits for a log of that one.
-        keys = sorted(self._touched(state, records), key=lambda key: key not in self._hosted)
+        keys = self._touched(state, records)
+        others = [key for key in keys if key not in self._hosted]
         try:
-            in_use = self._settle_all(state, keys, facts, wall_ms, inside)
+            self._settle_all(state, [key for key in keys if key in self._hosted], facts, wall_ms, inside)
+            self._hand_over(inside)  # new leaders do not wait for a recovery
+            in_use = self._settle_all(state, others, facts, wall_ms, inside)
             give_up = time.monotonic() + (IN_USE_S if records else 0)  # without records it is only a retry
             while in_use and time.monotonic() < give_up and not self._closed.wait(IN_USE_RETRY_S):
                 in_use = self._settle_all(state, in_use, facts, wall_ms, inside)
@@ -189,8 +194,7 @@ class PartitionTable:
                 self.failed[key] = StorageError(str(self.failed[key]))
         finally:
             # After an error, too: a log that was opened and not handed to the loop would be opened a second time.
-            if self._opened:
-                inside(self._host)
+            self._hand_over(inside)
         if not self._registered and not self._closed.is_set():
             self._registered = True
             self._directories.sweep(state, unfinished=self._slot == 0)
@@ -203,8 +207,8 @@ class PartitionTable:
         for key in keys:
             if self._closed.is_set():
                 break
-            if self._opened and time.monotonic() - self._opened_s > HAND_OVER_S:
-                inside(self._host)
+            if len(self._settled) >= HAND_OVER_MAX or time.monotonic() - self._settled_s > HAND_OVER_S:
+                self._hand_over(inside)
             try:
                 self._settle(state, key, facts, wall_ms, inside)
             except (RayQueueError, OSError) as error:
@@ -276,14 +280,11 @@ class PartitionTable:
         known = facts.get(key[0])
         if known is None:
             known = facts[key[0]] = _Facts(state, topic)
-        told = _told(state, record, self._broker_id)
-        if hosted is None:
-            opened = self._open(known, record, wall_ms)
-            if not self._opened:
-                self._opened_s = time.monotonic()
-            self._opened[key] = opened, told
-        else:
-            inside(lambda: self._update(hosted, told, known.config, wall_ms))
+        told = _told(state, record, self._broker_id, known.config)
+        partition = hosted or self._open(known, record, wall_ms)
+        if not self._settled:
+            self._settled_s = time.monotonic()
+        self._settled[key] = partition, told
 
     def _leave(self, topic: Topic, key: Key, inside: Inside) -> None:
         """Deletes the log of a partition that was given to other brokers. That is safe: the metadata log has committed
@@ -342,25 +343,25 @@ class PartitionTable:
             was_recovered=self.was_recovered,
         )
 
+    def _hand_over(self, inside: Inside) -> None:
+        if self._settled:
+            inside(self._host)
+
     def _host(self) -> None:
-        """What was opened is served from now on. Inside the loop, while the follower's thread waits."""
-        opened, self._opened = self._opened, {}
-        for key, (partition, told) in opened.items():
-            if self._closed.is_set():
-                partition.log.close()
-                self._locks.release(key)
-            else:
+        """What was settled is served so from now on. Inside the loop, while the follower's thread waits."""
+        settled, self._settled = self._settled, {}
+        for key, (partition, told) in settled.items():
+            if not self._closed.is_set():
                 self._hosted[key] = partition
                 self.failed.pop(key, None)
+                # Settings come before the assignment: once min.insync.replicas is raised, an ISR smaller than that must
+                # not advance the high watermark, as a replica that left the ISR still counts as eligible to lead.
+                if partition.config != told.config:
+                    partition.configure(told.config)
                 partition.assign(told.assignment, told.peers, boot_ms(), wall_ms())
-
-    @staticmethod
-    def _update(hosted: HostedPartition, told: _Told, config: TopicConfig, wall_ms: int) -> None:
-        # Settings come before the assignment: once min.insync.replicas is raised, an ISR smaller than that must not
-        # advance the high watermark, as a replica that left the ISR still counts as eligible to lead.
-        if hosted.config != config:
-            hosted.configure(config)
-        hosted.assign(told.assignment, told.peers, boot_ms(), wall_ms)
+            elif not partition.closed:  # it was opened since `close`
+                partition.log.close()
+                self._locks.release(key)
 
     def _drop(self, key: Key, error: str, message: str, delete: bool) -> None:
         hosted = self._hosted.pop(key, None)
