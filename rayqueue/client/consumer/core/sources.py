@@ -19,6 +19,10 @@ from rayqueue.errors import AuthenticationError, BrokerNotAvailable, RayQueueErr
 from rayqueue.protocol.messages.fetch import FetchPartition, FetchRequest
 from rayqueue.protocol.messages.metadata import Endpoint
 
+# In every failover a new process answers at the leader's address before the metadata names it, and refuses: that is
+# worth a warning only after so many attempts, which take some three seconds by default.
+QUIET_ATTEMPTS = 10
+
 
 class Sources:
     """The streams, and who reads on which.
@@ -228,7 +232,8 @@ class Sources:
         if stream is None:
             return
         self.touched.pop(stream, None)
-        if not (stream.opened or error.retriable or isinstance(error, AuthenticationError)):
+        is_lasting = any(cursor.attempts >= QUIET_ATTEMPTS for cursor in stream.waiting)
+        if is_lasting and not (stream.opened or error.retriable or isinstance(error, AuthenticationError)):
             self._effects.append(Warn(f"fetching from {endpoint.host}:{endpoint.port} failed, trying on: {error}"))
         for cursor in [*stream.cursors.values(), *stream.waiting]:
             following = cursor.following or cursor.stream not in (None, stream)

@@ -7,9 +7,11 @@ import random
 import pytest
 
 from rayqueue.client.consumer.core.fetcher import COMMITTED
+from rayqueue.client.consumer.core.sources import QUIET_ATTEMPTS
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
+    ClusterMismatch,
     GroupMaxSizeReached,
     OffsetOutOfRange,
     ProtocolError,
@@ -285,6 +287,19 @@ def test_wrong_token_is_fatal_and_other_refusals_are_not() -> None:
     bench.machine.on_refresh_failed(AuthenticationError("token"), bench.now)
     assert isinstance(bench.machine.error(), AuthenticationError)
     assert isinstance(bench.machine.error(), AuthenticationError)
+
+
+def test_another_process_at_the_leaders_address_is_warned_of_only_when_that_lasts() -> None:
+    bench = Bench()
+    bench.assign()
+    bench.plan()
+    warned = []
+    for _ in range(QUIET_ATTEMPTS + 1):
+        bench.machine.on_closed(bench.endpoint, ClusterMismatch("another incarnation answers"))
+        warned.append("Warn" in kinds(bench.plan()))
+        bench.learn(topic_info())
+        assert "Open" in kinds(bench.plan())
+    assert warned == [False] * QUIET_ATTEMPTS + [True]
 
 
 def test_a_group_that_refuses_its_member_may_take_it_later_but_a_wrong_token_stays_wrong() -> None:
