@@ -65,7 +65,7 @@ def test_a_file_that_is_gone_concerns_nobody_but_its_own_partition(
                 producer.produce_batch("t", table).result(TIMEOUT_S)
         assert logs[follower].log.log_end_offset == 10 * ROWS + 1
         assert len(asked) > 1, "the next ones are read again"
-        assert not link.ended
+        assert not link._ended
         (stream,) = (one.stream for one in logs[1 - follower]._followers._fed)
         eventually(lambda: stream._credit == leader_link.CREDIT_BYTES, TIMEOUT_S, "credit for what could not be read")
 

@@ -7,7 +7,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pyarrow as pa
 import pytest
@@ -178,3 +178,19 @@ def test_a_leader_of_a_version_that_does_not_tell_of_holes_is_not_taken_for_whol
     log_end = 1 << 40
     fed = leader_link._event(codec.decode(codec.encode([1, 5, 0, 0, log_end]), FollowPart), None)
     assert isinstance(fed, ev.Fed) and fed.damaged_below >= log_end
+
+
+def test_the_partitions_of_a_leader_that_is_gone_try_one_connection_in_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusing = Mock(side_effect=BrokerNotAvailable("refused"))
+    monkeypatch.setattr(LeaderLink, "_open", refusing)
+    ended: queue.Queue[Any] = queue.Queue()
+    links = LeaderLinks(FollowHello(1, 0, "1a"), None, ended.put)
+    first, *others = (Mock(peers={2: Endpoint(2, "h", 1, "2a")}) for _ in range(5))
+    for turn in (1, 2):
+        links.follow(first, ev.Follow(2, 5, 0, -1))
+        ended.get(timeout=TIMEOUT_S)
+        for partition in others:
+            links.follow(partition, ev.Follow(2, 5, 0, -1))
+            assert partition.later.call_args_list == [call(ev.FeedLost(5))] * turn
+        assert refusing.call_count == turn
+        links.flush()

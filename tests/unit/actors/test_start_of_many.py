@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -39,3 +40,23 @@ def test_nothing_is_led_under_the_leader_epoch_of_the_process_before(
         found = admin.describe_topic("many").partitions
     assert sorted(told) == [(number, 1) for number in range(PARTITIONS)]
     assert [partition.leader_epoch for partition in found] == [1] * PARTITIONS
+
+
+def test_a_change_of_many_partitions_takes_the_loop_a_few_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(partition_table, "HAND_OVER_S", 60.0)  # however slow this machine is
+    monkeypatch.setattr(partition_table, "HAND_OVER_MAX", 16)
+    with InProcessCluster(tmp_path) as cluster, AdminClient(bootstrap_servers=cluster.bootstrap_servers) as admin:
+        admin.create_topic("many", PARTITIONS)
+        host = cluster.replicas[0, 0]
+        changed: list[int] = []
+        inside = host._inside
+
+        def counted(function: Callable[[], None]) -> None:
+            inside(function)
+            changed.append(sum(one.config.retention_ms == 123_456 for one in host._table))
+
+        monkeypatch.setattr(host, "_inside", counted)
+        admin.alter_topic_config("many", {"retention.ms": 123_456})
+    assert changed == [16, 32, PARTITIONS]

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
-import msgspec
-
 from rayqueue.client.producer.core.lanes import Batch
 from rayqueue.client.producer.core.sequences import Identity
 from rayqueue.errors import RayQueueError
@@ -29,7 +27,7 @@ class DeliverySettings(NamedTuple):
     identity: Identity | None = None
 
 
-class Send(msgspec.Struct, frozen=True):
+class Send(NamedTuple):
     """Send a request on this link. rows: the batches' messages (the shell's), beside it."""
 
     node: Hashable
@@ -38,19 +36,19 @@ class Send(msgspec.Struct, frozen=True):
     rows: list[Any]
 
 
-class Connect(msgspec.Struct, frozen=True):
+class Connect(NamedTuple):
     """Open a link to a node; answer with `connected` or `disconnected`."""
 
     node: Hashable
 
 
-class Disconnect(msgspec.Struct, frozen=True):
+class Disconnect(NamedTuple):
     """The node has been silent for too long: close this link. Its batches wait again already."""
 
     link: Any
 
 
-class Delivered(msgspec.Struct, frozen=True):
+class Delivered(NamedTuple):
     """The log has the batch. base_offset: -1 with acks=0. timestamp: the log's append time, or -1."""
 
     batch: Batch
@@ -58,20 +56,20 @@ class Delivered(msgspec.Struct, frozen=True):
     timestamp: int
 
 
-class Failed(msgspec.Struct, frozen=True):
+class Failed(NamedTuple):
     """The batch is given up."""
 
     batch: Batch
     error: RayQueueError
 
 
-class RefreshMetadata(msgspec.Struct, frozen=True):
+class RefreshMetadata(NamedTuple):
     """Ask for a topic's metadata; answer with `set_leader` for its lanes, or `remove_topic`."""
 
     topic: str
 
 
-class NeedProducerId(msgspec.Struct, frozen=True):
+class NeedProducerId(NamedTuple):
     """Ask for a producer id; answer with `set_producer_id`."""
 
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
-
-import msgspec
+from typing import Any, NamedTuple
 
 from rayqueue.client.producer.core.effects import DeliverySettings
 from rayqueue.client.producer.core.lanes import Batch, Lane
@@ -19,7 +17,7 @@ ALONE_BYTES = 128 * 1024
 Sent = list[tuple[Batch, int]]
 
 
-class Request(msgspec.Struct, frozen=True):
+class Request(NamedTuple):
     """What has been sent and not been answered."""
 
     sent_ms: float
