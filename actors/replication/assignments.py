@@ -6,10 +6,13 @@ Pure: the simulator's replicas go by the same rules.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
+from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.records import PartitionRecord, ReplicaActorRecord, UncleanReplica
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import awaits_logs
+from rayqueue.protocol.messages.metadata import Endpoint
 from rayqueue.replication import events as ev
 
 
@@ -35,6 +38,21 @@ def assignment_of(state: ClusterState, record: PartitionRecord, me: int) -> ev.A
         incarnations,
         report=is_asked or incarnations.get(me) in record.failed,
     )
+
+
+class Told(NamedTuple):
+    """What the metadata log says of a partition, for its machine and for its hands."""
+
+    assignment: ev.Assignment
+    peers: dict[int, Endpoint]
+    config: TopicConfig
+
+
+def told_of(state: ClusterState, record: PartitionRecord, me: int, config: TopicConfig) -> Told:
+    """`assignment_of`, with the other replicas' processes and the topic's settings."""
+    others = (one for one in actors_of(state, record) if one.broker_id != me)
+    peers = {one.broker_id: Endpoint(one.broker_id, one.host, one.port, one.incarnation) for one in others}
+    return Told(assignment_of(state, record, me), peers, config)
 
 
 def is_counted_on(record: PartitionRecord, me: int) -> bool:

@@ -384,15 +384,11 @@ class HostedPartition:
         self.step(ev.StartMoved(self.log.log_start_offset), now_ms, wall_ms)
         self.notify()
 
-    def close(self, error: str, message: str, delete: bool) -> str:
-        """Stops serving: whoever waits gets the error; the log is closed. Gives the directory to be removed, if any."""
+    def close(self, error: str, message: str) -> None:
+        """Stops serving: whoever waits gets the error. The log is the caller's from now on, to close or to discard."""
         self._pending.clear()
         self.refusal = error  # first: other threads read it when they see `closed`
         self.closed = True
         self._perform(self.replica.close(error, message), 0, 0)
         self.leading = False
         self.notify()
-        if delete:
-            return self.log.discard()
-        self.log.close()
-        return ""

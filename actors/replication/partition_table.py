@@ -16,11 +16,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import pyarrow as pa
 
 from rayqueue.actors.driver import boot_ms, wall_ms
-from rayqueue.actors.replication.assignments import actors_of, assignment_of, is_counted_on, resignation
+from rayqueue.actors.replication.assignments import Told, is_counted_on, resignation, told_of
 from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.actors.replication.partition_directories import PartitionDirectories
 from rayqueue.actors.replication.partition_locks import Key, PartitionInUse, PartitionLocks
-from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.records import (
     ConfigRecord,
     PartitionRecord,
@@ -30,9 +29,7 @@ from rayqueue.coordination.records import (
 )
 from rayqueue.coordination.state import ClusterState, Topic
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, StorageError, UnknownTopicOrPartition
-from rayqueue.protocol.messages.metadata import Endpoint
 from rayqueue.protocol.schemas import deserialize_schema
-from rayqueue.replication import events as ev
 from rayqueue.replication.limits import Limits
 from rayqueue.storage.compaction.reading import key_columns
 from rayqueue.storage.files import OsFiles
@@ -73,20 +70,6 @@ class _Facts:
         self.config = state.topic_config(topic)
 
 
-class _Told(NamedTuple):
-    """What the metadata log says of a partition, for its machine and for its hands."""
-
-    assignment: ev.Assignment
-    peers: dict[int, Endpoint]
-    config: TopicConfig
-
-
-def _told(state: ClusterState, record: PartitionRecord, me: int, config: TopicConfig) -> _Told:
-    others = (one for one in actors_of(state, record) if one.broker_id != me)
-    peers = {one.broker_id: Endpoint(one.broker_id, one.host, one.port, one.incarnation) for one in others}
-    return _Told(assignment_of(state, record, me), peers, config)
-
-
 class PartitionTable:
     """What one replica actor hosts.
 
@@ -99,7 +82,7 @@ class PartitionTable:
     Attributes:
         failed: partitions whose log could not be opened, and why. Each `apply` tries them again.
         was_recovered: see `Log.open`; set before the first `apply`.
-        closed_cleanly: `close` has flushed all logs that there are here. sound: none of them has failed, ever.
+        closed_cleanly: `close_logs` has flushed all logs that there are here. sound: none of them has failed, ever.
     """
 
     def __init__(
@@ -122,7 +105,7 @@ class PartitionTable:
         self._limits = limits
         self._hosted: dict[Key, HostedPartition] = {}
         self.failed: dict[Key, RayQueueError] = {}
-        self._settled: dict[Key, tuple[HostedPartition, _Told]] = {}  # by the follower's thread, not in the loop yet
+        self._settled: dict[Key, tuple[HostedPartition, Told]] = {}  # by the follower's thread, not in the loop yet
         self._settled_s = 0.0  # when the first of them was
         self._registered = False
         self._state: ClusterState | None = None
@@ -280,7 +263,7 @@ class PartitionTable:
         known = facts.get(key[0])
         if known is None:
             known = facts[key[0]] = _Facts(state, topic)
-        told = _told(state, record, self._broker_id, known.config)
+        told = told_of(state, record, self._broker_id, known.config)
         partition = hosted or self._open(known, record, wall_ms)
         if not self._settled:
             self._settled_s = time.monotonic()
@@ -364,12 +347,14 @@ class PartitionTable:
                 self._locks.release(key)
 
     def _drop(self, key: Key, error: str, message: str, delete: bool) -> None:
-        hosted = self._hosted.pop(key, None)
-        if hosted is not None:  # else the actor has been closed meanwhile
+        if not self._closed.is_set():
+            hosted = self._hosted.pop(key)
             try:
-                directory = hosted.close(error, message, delete)
+                hosted.close(error, message)
                 if delete:
-                    self._directories.removed(hosted.directory, directory)
+                    self._directories.removed(hosted.directory, hosted.log.discard())
+                else:
+                    hosted.log.close()
             finally:
                 self._locks.release(key)
 
@@ -379,12 +364,17 @@ class PartitionTable:
         self._directories.removal.stop()
 
     def close(self) -> None:
-        """Closes every log, cleanly: the next start needs no recovery. Inside the loop."""
+        """Serves nothing any more. Inside the loop; `close_logs` follows."""
         self._closed.set()
         self.closed_cleanly = self.has_opened_all
+        for hosted in self._hosted.values():
+            hosted.close("NotLeaderOrFollower", "this replica actor is shutting down")
+
+    def close_logs(self) -> None:
+        """Flushes, so that the next start needs no recovery. Not on the loop, which sends clients on meanwhile."""
         for key, hosted in self._hosted.items():
             try:
-                hosted.close("NotLeaderOrFollower", "this replica actor is shutting down", delete=False)
+                hosted.log.close()
             except (RayQueueError, OSError) as error:
                 log.error("%r is not closed cleanly: %s", hosted, error)
                 self.closed_cleanly = False

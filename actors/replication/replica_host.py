@@ -184,6 +184,9 @@ class ReplicaHost:
         self._stopping.set()
         self._registration.end_requests()
         self._driver.call(self._close)
+        self._table.close_logs()
+        if not self._table.sound:
+            self._driver.call(self._mark.failed)
         # The locks are released only when the metadata follower's thread has ended: a recovery that still runs there
         # writes to its log. If it takes too long, the directory stays locked until this process ends, so that no other
         # process writes there meanwhile.
@@ -249,8 +252,6 @@ class ReplicaHost:
 
     def _close(self) -> None:
         self._table.close()
-        if not self._table.sound:
-            self._mark.failed()
         self._hands.close()
 
     def _listen_to(self, partition: HostedPartition, listener: Listener) -> None:

@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 import rayqueue
+from rayqueue.client.producer.core.delivery import Delivery
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.current_admin import current_admin
 from tests.integration.test_replication import TIMEOUT_S, in_sync, read_all
@@ -70,6 +73,31 @@ def test_a_rolling_restart_is_not_noticed(tmp_path: Path) -> None:
                     eventually(lambda: in_sync(admin) or load.errors, TIMEOUT_S, "in sync")
                 load.more(50)
         assert [int(value) for value in read_all(cluster)] == list(range(load.acked))
+
+
+def test_a_producer_is_sent_on_while_its_old_leader_flushes_its_logs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last flush may take as long as the disk needs for a whole segment."""
+    closing, flushed = threading.Event(), threading.Event()
+    with InProcessCluster(tmp_path, brokers=3) as cluster, current_admin(cluster) as admin:
+        admin.create_topic("t", 1, replication_factor=3)
+        leader = leader_of(admin)
+        (log,) = [one.log for one in cluster.replicas[leader, 0]._table]
+        close = log.close
+        monkeypatch.setattr(log, "close", lambda: (closing.set(), flushed.wait(2 * TIMEOUT_S), close()))
+        stopping = threading.Thread(target=cluster.stop_broker, args=(leader,))
+        # Without an answer it would ask who leads after a while: here it is the answer that has to come.
+        monkeypatch.setattr(Delivery, "_silent", lambda *_: [])
+        with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
+            producer.produce("t", b"before").result(TIMEOUT_S)
+            stopping.start()
+            try:
+                assert closing.wait(TIMEOUT_S)
+                assert producer.produce("t", b"meanwhile").result(TIMEOUT_S).offset == 1
+            finally:
+                flushed.set()
+                stopping.join(TIMEOUT_S)
 
 
 def test_each_step_of_a_stop_in_order(tmp_path: Path) -> None:

@@ -162,7 +162,8 @@ def test_a_disk_that_fails_while_a_log_is_cut_takes_the_replica_offline(tmp_path
 def test_a_partition_that_is_dropped_meanwhile_hears_nothing_of_its_cut(tmp_path: Path) -> None:
     rig = Rig(tmp_path / "p", FastFiles())
     rig.diverge()
-    rig.partition.close("UnknownTopicOrPartition", "the topic has been deleted", delete=True)
+    rig.partition.close("UnknownTopicOrPartition", "the topic has been deleted")
+    rig.partition.log.discard()
     asked = list(rig.hands.asked)
     with pytest.raises(StorageError, match="closed"):
         rig.partition.cut(rig.hands.cuts.pop())
