@@ -43,11 +43,8 @@ class GivingWay:
         self._checked_last = 0  # where the last attempt stopped: the next one looks there before it reads whole logs
 
     def look(self, partition: HostedPartition) -> None:
-        """If the log had to go on with a hole, has a thread see whether others can fill it by now. If it is
-        offline for a lost file, ends the process: the next one recovers what is left. Returns at once."""
-        if partition.log.lost_file:
-            self._end_process(GivesWay(f"{partition.directory} has lost a file, and is recovered"))
-        elif partition.log.lacks_records and partition.log.hole is None and not self._trying.locked():
+        """If the log had to go on with a hole, has a thread see whether others can fill it by now. Returns at once."""
+        if partition.log.lacks_records and partition.log.hole is None and not self._trying.locked():
             try:
                 threading.Thread(target=self._fill_hole, args=(partition,), name="repair", daemon=True).start()
             except RuntimeError as error:  # too many threads

@@ -248,12 +248,10 @@ class HostedPartition:
             log.error("%r cannot follow, it is tried again: %s", self, event.message)
         self._cut_refused = isinstance(event, ev.CutFailed)
         self.step(event, now_ms, wall_ms)
-        if isinstance(event, ev.LogFailed):
-            self.giving_way.look(self)
         if isinstance(event, ev.Truncated) and event.log_start == event.log_end:
             self._write_deleted(event.log_start)  # as the leader told it
-        if self.dirty:
-            self.write(now_ms, wall_ms)  # what was held back
+        if self.dirty and self.write(now_ms, wall_ms):  # what was held back
+            self.after_roll(now_ms, wall_ms)
 
     def _advance_start(self, now_ms: int, wall_ms: int) -> None:
         """Deletes what the leader has deleted. On a full disk it is left for the next round of retention."""
@@ -276,10 +274,9 @@ class HostedPartition:
         """After an error of the log: if the log is offline by now, another replica has to serve the partition."""
         if not self.log.online:
             self.step(ev.LogFailed(str(error)), now_ms, wall_ms)
-            self.giving_way.look(self)
 
-    def write(self, now_ms: int, wall_ms: int) -> None:
-        """Writes all waiting batches in one go: the group of the group commit."""
+    def write(self, now_ms: int, wall_ms: int) -> bool:
+        """Writes all waiting batches in one go: the group of the group commit. True: `after_roll` is due."""
         pending, self._pending = self._pending, []
         try:
             batches = [log_batch(ref, header) for ref, header in pending]
@@ -288,12 +285,11 @@ class HostedPartition:
             log.error("%s-%d: append failed: %s", self.topic, self.partition, error)
             self.step(ev.WriteFailed(str(error)), now_ms, wall_ms)
             self._look_at_log(error, now_ms, wall_ms)  # the log may be offline by now
-            return
+            return False
         self.step(ev.Written(), now_ms, wall_ms)
         self._followers.written(batches, self.log)
         self._hands.told(self)
-        if rolled:
-            self._after_roll(now_ms, wall_ms)
+        return rolled
 
     def tell_followers(self) -> None:
         """Pushes followers what they have not been told."""
@@ -306,7 +302,7 @@ class HostedPartition:
         if self._followers.committed():
             self._hands.tell_later(self)
 
-    def _after_roll(self, now_ms: int, wall_ms: int) -> None:
+    def after_roll(self, now_ms: int, wall_ms: int) -> None:
         """Closed segments are made durable, and the producers' state is kept beside them."""
         try:
             self.log.write_snapshot(self.log.log_end_offset, self.replica.producers.dump())

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from rayqueue.channels.data_channel import DataChannel
-from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RayQueueError
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, RayQueueError
 from rayqueue.protocol.messages.logs import CheckedLog, ReadBatchRequest
 from rayqueue.protocol.messages.metadata import Endpoint
 from rayqueue.storage.repair import check_copy, damaged_entries
@@ -106,6 +106,8 @@ class ReadRepair:
         try:
             self._partition.check_held(offset)
             self._in_place(offset)
+        except OffsetOutOfRange:
+            return True  # deleted meanwhile
         except (CorruptRecord, BrokerNotAvailable) as error:
             log.info("%r, at the second attempt: %s", self._partition, error)
             return False

@@ -25,6 +25,7 @@ from rayqueue.actors.processes.progress import Progress
 from rayqueue.actors.replication.feed_throttle import FeedThrottle
 from rayqueue.actors.replication.fetch_stream import FetchStream
 from rayqueue.actors.replication.follow_stream import FollowStream, FromFollower
+from rayqueue.actors.replication.giving_way import GivesWay
 from rayqueue.actors.replication.hosted_partition import HostedPartition, Listener
 from rayqueue.actors.replication.leader_link import FromLeader
 from rayqueue.actors.replication.partition_table import PartitionTable
@@ -293,13 +294,20 @@ class ReplicaHost:
                     partition.compaction.done(partition, outcome, now_ms, wall_ms)
                 case _:
                     raise TypeError(f"no such event: {event!r}")
+        rolled = []
         for partition in dirty:
-            partition.write(now_ms, wall_ms)
+            if partition.write(now_ms, wall_ms):
+                rolled.append(partition)
         for request in requests:
             request.written()
         for news in fed:
             news.link.give_back(news.credit)
-        self._turn_end.run()  # before the housekeeping, too: somebody waits for it
+        # Before the housekeeping, too: somebody waits for it.
+        self._turn_end.run()
+        if fed:
+            self._hands.end_turn()
+        for partition in rolled:
+            partition.after_roll(now_ms, wall_ms)
         self._tick(now_ms, wall_ms)
         self._turn_end.run()
         self._hands.end_turn()
@@ -336,7 +344,14 @@ class ReplicaHost:
             partition = deadlines.stepped.pop()
             deadlines.set(partition, partition.replica.next_deadline_ms())
             if partition.replica.offline:
-                self._mark.failed()
+                self._went_offline(partition)
+
+    def _went_offline(self, partition: HostedPartition) -> None:
+        """Has the next start count as unclean. Only then a log that has lost a file ends this process, so that the
+        next one recovers what is left: after a clean start it might lead without records that were acked."""
+        self._mark.failed()
+        if partition.log.lost_file and not partition.closed:
+            self._hands.end_process(GivesWay(f"{partition.directory} has lost a file, and is recovered"))
 
     def _retain(self, now_ms: int, wall_ms: int) -> None:
         if now_ms >= self._next_retention_ms:

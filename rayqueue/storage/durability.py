@@ -92,6 +92,7 @@ class Durability:
                 self._checkpointed_bytes = appended
         except OSError as error:
             state.check_online()  # discarded meanwhile, it has not failed
+            state.lost_file |= isinstance(error, FileNotFoundError)
             raise state.go_offline(error) from error
         return self._flushed
 
@@ -286,7 +287,7 @@ class Durability:
                     state.is_short = True  # a recovery does not miss a last segment that no checkpoint has heard of
                     self.note()
             finally:
-                state.lost_file = True  # last, as it may end the process; also where the whole directory is gone
+                state.lost_file = True  # also where the whole directory is gone
         return state.refused(error)
 
     def checked_entries(self, segment: Segment) -> Entries:

@@ -24,7 +24,7 @@ from rayqueue.storage.durability import Durability
 from rayqueue.storage.files import FileSystem
 from rayqueue.storage.lookup import Lookup
 from rayqueue.storage.measuring import Marks
-from rayqueue.storage.reader import LogSlice
+from rayqueue.storage.reader import DATA_SUFFIX, LogSlice
 from rayqueue.storage.recovery import Recovery
 from rayqueue.storage.segment import CutBackFailed
 from rayqueue.storage.state import LogState
@@ -337,6 +337,9 @@ class Log:
                 lambda: retention.expired(segments, self._config, now_ms, high_watermark, start)
             )
         except OSError as error:
+            # The file first: compaction marks a segment as removed before it unlinks it.
+            if any(state.files.size(one.path(DATA_SUFFIX)) is None and not one.removed for one in segments):
+                raise self._durability.refused(error) from error
             raise StorageError(f"cannot read the log in {state.directory}: {error}") from error
         if doomed:
             end = segments[doomed - 1].next_offset

@@ -389,7 +389,7 @@ def rebuild_index(files: FileSystem, segment: Segment, schema: pa.Schema) -> Non
     Raises:
         OSError: the files cannot be read or written.
     """
-    size = segment.extent.size
+    size = min(segment.extent.size, files.size(segment.path(DATA_SUFFIX)) or 0)  # beyond its end lies a SIGBUS
     recovery = Recovery(files, os.path.dirname(segment.path(DATA_SUFFIX)), schema, recovery_point=segment.next_offset)
     found = recovery.found(segment.base_offset, files.map(segment.path(DATA_SUFFIX), size))
     replace_file(files, segment.path(INDEX_SUFFIX), found.entries.tobytes())

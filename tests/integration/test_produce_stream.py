@@ -12,13 +12,16 @@ import google_crc32c
 import pyarrow as pa
 import pytest
 
+import rayqueue
 from rayqueue import errors
+from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.protocol import codec, ipc
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.messages.metadata import TopicInfo
 from rayqueue.protocol.messages.produce import ProduceRequest
 from rayqueue.testing.inprocess import InProcessCluster
+from tests.integration.waiting import eventually
 from tests.integration.wire_client import (
     TIME,
     TIMEOUT_S,
@@ -241,3 +244,18 @@ def test_a_client_that_reads_no_answers_does_not_use_up_the_budget_of_the_others
             assert produce(exchange, wire.batch(topic, [b"x"])).base_offset == 0
         release.set()
         wire.close()
+
+
+def test_an_ack_does_not_wait_for_what_follows_a_roll(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Retention may have gigabytes to delete then."""
+    acked, order = threading.Event(), []
+    monkeypatch.setattr(HostedPartition, "after_roll", lambda *_: order.append(acked.wait(10)))
+    with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+        admin.create_topic("rolling", config={"segment.bytes": 1024})
+    with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
+        for _ in range(2):
+            producer.produce("rolling", bytes(1024)).result(20)
+        acked.set()
+    assert eventually(lambda: order, 10) == [True]

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import DEFAULT, Mock, patch
@@ -230,9 +232,13 @@ def test_a_replica_that_misses_a_file_when_it_appends_comes_back(replicas: Repli
     log = replicas.log(damaged)
     replicas.files(damaged, suffix)[-1].unlink()
     log._state.release()
+    host = replicas.cluster.replicas[damaged, 0]
+    end, marks = host._hands.end_process, []
+    # A real process ends at once: what counts is the mark of that moment.
+    host._hands.end_process = lambda error: (marks.append(json.loads(host._mark._path.read_text())), end(error))
     with rayqueue.Producer(bootstrap_servers=replicas.cluster.bootstrap_servers) as producer:
         producer.produce("t", b"one more").result(TIMEOUT_S)
-    assert not log.online
+    assert not log.online and eventually(lambda: marks, TIMEOUT_S)[0]["unclean"]
     eventually(lambda: replicas.find(damaged, b"one more"), TIMEOUT_S)
     replicas.await_whole(damaged)
     with replicas.consumer() as consumer:
@@ -378,3 +384,15 @@ def test_a_replica_that_has_a_hole_to_cut_off_does_not_give_way_again(replicas: 
     with patch.object(GivingWay, "at") as gives_way, pytest.raises(NotLeaderOrFollower):
         partition.repair().at(0)
     gives_way.assert_not_called()
+
+
+def test_what_is_deleted_while_the_others_check_their_logs_needs_no_repair(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = replicas.cluster.replicas[replicas.order[0], 0]
+    (partition,) = host._table
+    replicas.files(replicas.order[0], "arrow")[0].unlink()
+    deleting = partial(host._driver.call, partial(partition.delete_before, 20, 0, 0))
+    monkeypatch.setattr(GivingWay, "_check_feeders", lambda *_: deleting())
+    partition.repair().at(0)
+    assert partition.log.hole is None and partition.first_offset == 20

@@ -27,7 +27,7 @@ from rayqueue.errors import RayQueueError, UnknownTopicOrPartition
 
 log = logging.getLogger("rayqueue.producer")
 
-# With no linger, records that are close behind each other wait for the answers that are owed, but no longer.
+# With no linger, records that are close behind each other wait for the answers that are owed, for this long at most.
 GATHER_MS = 25.0
 
 

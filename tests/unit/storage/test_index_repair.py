@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -102,3 +103,33 @@ def test_compaction_makes_lost_indexes_again(tmp_path: Path) -> None:
     (tmp_path / names(tmp_path, ".index")[0]).unlink()
     done = compact(log, now_ms=EVERYTHING // 2)
     assert done is not None and done.finished and values(log) == expected(0, 21)
+
+
+def test_a_lost_index_is_made_again_only_as_far_as_its_data_file_goes(tmp_path: Path) -> None:
+    log = opened(tmp_path, config(segment_bytes=1 << 16))
+    fill(log, 900)
+    log.close()
+    log = opened(tmp_path, config(retention_ms=1))
+    log._state.release()
+    first = log._state.segments[0]
+    os.truncate(first.path(".arrow"), 5_000)
+    os.unlink(first.path(".index"))
+    assert log.enforce_retention(2_000, 900)
+
+
+def test_retention_leaves_a_lost_segment_to_a_recovery(tmp_path: Path) -> None:
+    log = without_indexes(tmp_path, slice(1), retention_ms=1)
+    (tmp_path / names(tmp_path, ".arrow")[0]).unlink()
+    with pytest.raises(StorageError, match="offline"):
+        log.enforce_retention(2_000, 21)
+    assert log.lost_file and opened(tmp_path).hole is not None
+
+
+def test_a_flush_leaves_a_lost_file_to_a_recovery(tmp_path: Path) -> None:
+    log = opened(tmp_path)
+    fill(log, 3)
+    log._state.release()
+    (tmp_path / names(tmp_path, ".index")[-1]).unlink()
+    with pytest.raises(StorageError, match="offline"):
+        log.flush()
+    assert log.lost_file and values(opened(tmp_path)) == expected(0, 3)

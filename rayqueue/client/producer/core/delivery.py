@@ -232,10 +232,10 @@ class Delivery:
 
     @property
     def owing(self) -> int:
-        """How many nodes have requests that they have not answered."""
+        """How many nodes have requests that they have not answered, without those found `_silent` since."""
         owing = 0
         for node in self._nodes.values():  # asked for each lone record: a generator costs more than the work
-            if node.requests:
+            if node.requests and node.asked_ms <= node.requests[0].sent_ms:
                 owing += 1
         return owing
 

@@ -183,6 +183,22 @@ def test_a_silent_server_is_given_up_after_request_timeout() -> None:
     assert sequences(rig.poll()) == [(0, 0)]
 
 
+def test_records_for_others_do_not_gather_behind_a_server_that_was_found_silent() -> None:
+    rig = Rig(request_timeout_ms=5000.0, delivery_timeout_ms=9000.0)
+    lane = rig.lane()
+    rig.add(lane)
+    owing = []
+    for now in (0.0, 499.0, 500.0, 700.0):
+        rig.now = now
+        rig.poll()
+        owing.append(rig.machine.owing)
+    assert owing == [1, 1, 0, 0]
+    rig.answer(OK)
+    rig.add(lane)
+    rig.poll()
+    assert rig.machine.owing == 1, "it has answered since"
+
+
 def test_while_a_server_is_silent_the_metadata_is_asked_and_a_new_leader_gets_what_is_unanswered() -> None:
     """A process that hangs, or a node that is lost without a word, breaks no link."""
     rig = Rig(request_timeout_ms=5000.0, delivery_timeout_ms=9000.0)
