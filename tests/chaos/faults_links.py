@@ -77,11 +77,11 @@ def _cut(world: World, cut: Cut, partition: int) -> str:
     pids = [one.pid for one in world.processes()] + _client_pids(world)
     with _links(world).cut(cut, pids) as count:
         at_once = count()
+        if not at_once:  # another fault has just killed it, or it leads since a moment ago
+            raise TargetGone("nobody is connected across this cut yet")
         pause(CUT_S)
         now = _in_sync(world, partition)
         most = max(at_once, count())
-    if not most:
-        return ""
     return f"{most} connections were silent for {CUT_S:g} s; p{partition} was {before}, then {now}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 from pathlib import Path
 
@@ -112,7 +113,7 @@ def test_a_lost_index_is_made_again_only_as_far_as_its_data_file_goes(tmp_path: 
     log = opened(tmp_path, config(retention_ms=1))
     log._state.release()
     first = log._state.segments[0]
-    os.truncate(first.path(".arrow"), 5_000)
+    os.truncate(first.path(".arrow"), 2 * mmap.PAGESIZE)
     os.unlink(first.path(".index"))
     assert log.enforce_retention(2_000, 900)
 
