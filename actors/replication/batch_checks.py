@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pyarrow as pa
 
@@ -20,8 +22,11 @@ from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
 FEW_TIMES = 64  # up to so many, Python finds the least and the greatest sooner than NumPy is ready to
-_OFFSET_TYPES = {kind.id: np.dtype(np.int32) for kind in (pa.binary(), pa.string())} | {
-    kind.id: np.dtype(np.int64) for kind in (pa.large_binary(), pa.large_string())
+_OFFSET_TYPES: dict[int, np.dtype[Any]] = {
+    pa.binary().id: np.dtype(np.int32),
+    pa.string().id: np.dtype(np.int32),
+    pa.large_binary().id: np.dtype(np.int64),
+    pa.large_string().id: np.dtype(np.int64),
 }
 
 

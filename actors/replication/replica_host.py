@@ -300,8 +300,8 @@ class ReplicaHost:
                 rolled.append(partition)
         for request in requests:
             request.written()
-        for news in fed:
-            news.link.give_back(news.credit)
+        for came in fed:
+            came.link.give_back(came.credit)
         # Before the housekeeping, too: somebody waits for it.
         self._turn_end.run()
         if fed:
