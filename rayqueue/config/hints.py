@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Iterable
-from typing import Any
 
 from rayqueue.config.broker import BROKER_SETTINGS
 from rayqueue.config.clients import CONSUMER_SETTINGS, PRODUCER_SETTINGS
@@ -44,17 +42,6 @@ WITHOUT = {
     "sasl.": "there is no TLS or SASL yet; a cluster asks for a token at most (token=)",
     "ssl.": "there is no TLS or SASL yet; a cluster asks for a token at most (token=)",
 }
-
-TIMES_MS = {"ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
-TIMES_MS |= {"seconds": 1_000, "minutes": 60_000, "hours": 3_600_000, "days": 86_400_000}
-SIZES_BYTES = {"kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
-
-
-def without_unit(name: str, value: Any) -> str:
-    """The end of the message about a value with a unit (`retention.ms=7d`), which here stands in the setting's name."""
-    parts = re.fullmatch(r"(\d+) ?([a-z]+)", str(value).lower())
-    factor = parts and (TIMES_MS if name.endswith(".ms") else SIZES_BYTES).get(parts[2])
-    return f": that is {int(parts[1]) * factor}" if parts and factor else ""
 
 
 def hint(name: str, known: Iterable[str], what: str) -> str:

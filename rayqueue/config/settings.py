@@ -2,14 +2,63 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 from rayqueue.errors import ConfigError
 
 INT32_MAX = 2**31 - 1
 INT64_MAX = 2**63 - 1
+
+DURATION_UNITS = {"ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+SIZE_UNITS = {
+    **{"b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12},
+    **{"kib": 2**10, "mib": 2**20, "gib": 2**30, "tib": 2**40},
+}
+# Settings that are measured in bytes although their Kafka names do not contain "bytes".
+_OTHER_SIZE_SETTINGS = {"batch.size", "max.request.size", "buffer.memory", "log.cleaner.dedupe.buffer.size"}
+_QUANTITY = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
+
+
+def parse_duration(text: str) -> int:
+    """Convert a duration such as `500ms`, `90s`, `1.5h` or `7d` to milliseconds.
+
+    Raises:
+        ValueError: The text is not a duration, or not a whole number of milliseconds.
+    """
+    return _parse_quantity(text, DURATION_UNITS, "milliseconds, or a duration such as 7d (ms, s, m, h, d, w)")
+
+
+def parse_size(text: str) -> int:
+    """Convert a size such as `64KiB` (powers of 1,024) or `10MB` (powers of 1,000) to bytes.
+
+    Raises:
+        ValueError: The text is not a size, or not a whole number of bytes.
+    """
+    return _parse_quantity(text, SIZE_UNITS, "bytes, or a size such as 1GiB (B, KB, MB, GB, TB, KiB, MiB, GiB, TiB)")
+
+
+def _parse_quantity(text: str, units: Mapping[str, int], expected: str) -> int:
+    match = _QUANTITY.fullmatch(text.strip().lower())
+    if match and match[2] in units:
+        amount = Fraction(match[1]) * units[match[2]]
+        if amount.denominator == 1:
+            return int(amount)
+    raise ValueError(f"a whole number of {expected}")
+
+
+def _convert_unit(name: str, value: Any) -> Any:
+    """Convert a value with a unit suffix to the base unit of the setting. Other values are returned unchanged."""
+    if not isinstance(value, str) or not value.strip()[-1:].isalpha():
+        return value
+    if name.endswith(".ms"):
+        return parse_duration(value)
+    if "bytes" in name.split(".") or name in _OTHER_SIZE_SETTINGS:
+        return parse_size(value)
+    return value
 
 
 @dataclass(frozen=True)
@@ -186,14 +235,11 @@ def parse(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any
     for key, value in given.items():
         setting = resolve(settings, key, what)
         try:
-            values[setting.name] = setting.check(value)
+            values[setting.name] = setting.check(_convert_unit(setting.name, value))
         except ConfigError:
             raise
         except ValueError as error:
-            from rayqueue.config.hints import without_unit
-
-            told = without_unit(setting.name, value)
-            raise ConfigError(f"{setting.name} must be {error}, not {value!r}{told}") from None
+            raise ConfigError(f"{setting.name} must be {error}, not {value!r}") from None
     return values
 
 

@@ -39,7 +39,6 @@ ADDRESS = "127.0.0.1:1"  # nobody listens there, and nothing here asks
         (rayqueue.Producer, {"group.id": "g"}, "that is a setting of a consumer"),
         (rayqueue.Producer, {"nonsense": 5}, "known are acks, "),
         (rayqueue.Consumer, {"topics": ["clicks"]}, "topics are no settings: Consumer('clicks', ...)"),
-        (rayqueue.Producer, {"linger.ms": "5ms"}, "linger.ms must be a number from 0 to 3600000, not '5ms'"),
         (rayqueue.Producer, {"retries": "many"}, "retries must be a whole number of at least 0, not 'many'"),
         (rayqueue.Producer, {"bootstrap.servers": "localhost"}, "is not host:port"),
         (rayqueue.Producer, {"bootstrap.servers": "ray://head:10001"}, "where Ray is connected it may be left out"),
@@ -52,9 +51,6 @@ ADDRESS = "127.0.0.1:1"  # nobody listens there, and nothing here asks
         (BrokerConfig.parse, {"retention": "7d"}, "did you mean 'retention.ms'?"),
         (TopicConfig.parse, {"partitions": 6}, "create_partitions(name, total) adds some"),
         (TopicConfig.parse, {"replication.factor": 3}, "create_topic(name, replication_factor=...)"),
-        (TopicConfig.parse, {"retention.ms": "7d"}, "not '7d': that is 604800000"),
-        (TopicConfig.parse, {"retention.ms": "7 days"}, "not '7 days': that is 604800000"),
-        (TopicConfig.parse, {"retention.bytes": "1 GiB"}, "not '1 GiB': that is 1073741824"),
     ],
 )
 def test_settings_say_which_one_was_meant(make: Callable[..., Any], setting: dict[str, Any], told: str) -> None:
