@@ -63,7 +63,7 @@ def pytest_collection_finish() -> None:
 @functools.cache
 def needs_ray(path: Path) -> bool:
     """Whether a file's tests share the Ray of their process (`ray_address`)."""
-    return re.search(r"\b(one_ray|ray_address)\b", path.read_text()) is not None
+    return re.search(r"\b(one_ray|ray_connection|ray_address)\b", path.read_text()) is not None
 
 
 @pytest.hookimpl(optionalhook=True)

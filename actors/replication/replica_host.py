@@ -61,6 +61,7 @@ class ReplicaHost:
         slot: which of the broker's replica actors, 0 to pool_size - 1.
         on_failure: called when this process must not go on.
         lock: the slot's (`directory_lock.replica_lock`), held or not; None: its own.
+        files: The file system for the logs. The default is the operating system's.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class ReplicaHost:
         slot: int,
         on_failure: Callable[[BaseException], None] = die,
         lock: DirectoryLock | None = None,
+        files: OsFiles | None = None,
     ) -> None:
         self.options = options
         self.slot = slot
@@ -78,7 +80,7 @@ class ReplicaHost:
         self.incarnation = self._registration.incarnation
         self.progress = Progress("replica", options, self.incarnation, slot)
         self._root = Path(options.directory)
-        self._files = OsFiles()
+        self._files = files or OsFiles()
         self._budget = ByteBudget(options.config.queued_max_bytes)
         self._turn_end = TurnEnd()
         self._driver = Driver("replica", self._handle, self._next_deadline_ms, on_failure=on_failure)
@@ -207,6 +209,11 @@ class ReplicaHost:
     def ready(self) -> threading.Event:
         """Set while it serves what it leads."""
         return self.progress.ready
+
+    @property
+    def partitions(self) -> list[HostedPartition]:
+        """The partitions whose logs are open."""
+        return list(self._table)
 
     @property
     def port(self) -> int:

@@ -1,9 +1,7 @@
-"""Shipped test clusters: `cluster` is a real one on Ray in one line, `rayqueue.testing.inprocess` one without Ray.
+"""Clusters for your own tests.
 
-::
-
-    with rayqueue.testing.cluster() as cluster:
-        with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer: ...
+`cluster` starts a temporary cluster on Ray. `InProcessCluster` runs the same servers in the current process without
+Ray. It starts in a fraction of a second and can inject disk and network faults.
 """
 
 from __future__ import annotations
@@ -14,21 +12,30 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from rayqueue.testing.inprocess import InProcessCluster
+from rayqueue.testing.waiting import wait_until
+
 if TYPE_CHECKING:
     from rayqueue.cluster import Cluster
+
+__all__ = ["InProcessCluster", "cluster", "wait_until"]
 
 
 @contextmanager
 def cluster(brokers: int = 1, config: Any = None) -> Iterator[Cluster]:
-    """A rayqueue cluster of its own name in a temporary directory, gone at the end with all its data.
+    """Runs a temporary cluster on Ray for the duration of a `with` block.
+
+    The cluster has a unique name and a temporary data directory, which is deleted at the end of the block. It uses
+    the Ray cluster that this process is connected to. If there is none, `rayqueue.start` finds or starts one.
 
     Args:
-        brokers: how many, on whatever nodes there are.
-        config: broker and default topic settings.
+        brokers: The number of brokers. Several brokers can share a Ray node.
+        config: Broker settings and topic defaults, as for `rayqueue.start`.
 
-    It runs on the Ray that this process is connected to; without one, `rayqueue.start` finds or starts one.
+    Yields:
+        The running cluster. Pass its `bootstrap_servers` to your clients.
     """
-    from rayqueue.cluster import start
+    from rayqueue.cluster import start  # Imports Ray, which InProcessCluster does not need.
 
     name = f"test-{uuid.uuid4().hex[:8]}"
     with (
@@ -39,5 +46,4 @@ def cluster(brokers: int = 1, config: Any = None) -> Iterator[Cluster]:
 
 
 def __dir__() -> list[str]:
-    """What is meant for tests, for completions."""
-    return ["cluster"]
+    return __all__

@@ -1,80 +1,100 @@
-"""A cluster without Ray, inside this process: the very classes that the actors are, on loopback ports and real disks.
-
-For tests of clients and of the data plane: it is up in a fraction of a second, and its parts can be stopped and
-started one by one. It is not a stand-in for anything: what differs from a cluster on Ray is who starts the parts, and
-that they share a process.
-"""
+"""A cluster that runs in the current process, without Ray, and can inject faults."""
 
 from __future__ import annotations
 
+import errno
+import re
+import shutil
 import threading
 import time
 import uuid
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
+
+import msgspec
+import numpy as np
 
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.driver import die
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
-from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json
+from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json, write_json
 from rayqueue.actors.replication.giving_way import GivesWay
+from rayqueue.actors.replication.partition_directories import NAME_MAX
 from rayqueue.actors.replication.replica_host import ReplicaHost
+from rayqueue.actors.replication.start_mark import Mark
 from rayqueue.channels.addresses import format_addresses
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
+from rayqueue.protocol.index_entries import ENTRY
+from rayqueue.storage.files import OsFiles
+from rayqueue.storage.log import Log
+from rayqueue.testing.faulty_disk import FaultyDisk
+from rayqueue.testing.faulty_network import CLIENT, FaultyNetwork, Node, running_as
+from rayqueue.testing.waiting import POLL_INTERVAL_S
 
 HOST = "127.0.0.1"
-GROUPS = -1  # in place of a slot
+START_TIMEOUT_S = 20.0
+GROUP_COORDINATOR_SLOT = -1
 
 
 class InProcessCluster:
-    """A cluster of some brokers; a context manager.
+    """A cluster that runs in the current process, without Ray.
+
+    It runs the same servers as a cluster on Ray, with real files and loopback sockets, so every client works with it.
+    It starts in a fraction of a second. You can stop and start its components, make its disks fail and cut its links.
+
+    The disk and link faults are context managers. The fault begins when you enter the block and ends when you leave
+    it. Brokers and coordinators are numbered from 0.
 
     Args:
-        data_dir: where the data lies; given again, everything is back.
-        brokers: how many.
-        config: broker and default topic settings.
-        replicas: replica actors a broker.
-        coordinators: copies of the metadata log; with three, one may go.
+        data_dir: The directory for the cluster's files. A cluster that starts on an existing directory recovers its
+            topics and records.
+        brokers: The number of brokers.
+        config: Broker settings and topic defaults, as for `rayqueue.start`.
+        replicas: The number of replica actors per broker. This is not the replication factor.
+        coordinators: The number of coordinators. A cluster with three coordinators tolerates the loss of one.
 
     Attributes:
-        coordinators: by id. brokers: by id. replicas: by (broker id, slot).
-        groups: the group coordinators, by broker id; there are some once there are consumer groups.
+        data_dir: The directory for the cluster's files.
+
+    Example:
+        ```python
+        with InProcessCluster(tmp_path, brokers=3) as cluster:
+            servers = cluster.bootstrap_servers
+            with rayqueue.AdminClient(bootstrap_servers=servers) as admin:
+                admin.create_topic("orders", replication_factor=3)
+            with rayqueue.Producer(bootstrap_servers=servers) as producer, cluster.full_disk(0):
+                producer.produce("orders", b"stored on brokers 1 and 2").result()
+        ```
     """
 
     def __init__(
         self, data_dir: str | Path, brokers: int = 1, config: Any = None, replicas: int = 1, coordinators: int = 1
     ) -> None:
         self.data_dir = Path(data_dir)
-        self.config = BrokerConfig.parse(config)
-        self.pool_size = replicas
-        self.count = brokers
-        self.coordinators: dict[int, Coordinator] = {}
+        self._config = BrokerConfig.parse(config)
+        self._broker_count = brokers
         self._coordinator_count = coordinators
-        self.brokers: dict[int, Broker] = {}
-        self.replicas: dict[tuple[int, int], ReplicaHost] = {}
-        self.groups: dict[int, GroupCoordinator] = {}
-        self._stopped: set[tuple[int, int]] = set()  # slots of brokers; GROUPS: the group coordinator
-        self._starting = threading.Lock()
+        self._pool_size = replicas
+        self._cluster_id = ""
+        self._coordinators: dict[int, Coordinator] = {}
+        self._brokers: dict[int, Broker] = {}
+        self._replicas: dict[tuple[int, int], ReplicaHost] = {}  # By broker id and slot.
+        self._groups: dict[int, GroupCoordinator] = {}
+        self._stopped: set[tuple[int, int]] = set()  # The slots that their broker must not restart.
+        self._starting = threading.Lock()  # A broker's thread and the test can start the same slot concurrently.
+        self._disks: defaultdict[int, FaultyDisk] = defaultdict(FaultyDisk)
+        self._network = FaultyNetwork(self._node_at)
 
     def __repr__(self) -> str:
-        return f"InProcessCluster({str(self.data_dir)!r}, brokers={self.count})"
-
-    @property
-    def bootstrap_servers(self) -> str:
-        """What clients take."""
-        return format_addresses([(HOST, broker.port) for broker in self.brokers.values()])
-
-    @property
-    def coordinator(self) -> Coordinator:
-        """The active one; any, while none is."""
-        return next((one for one in self.coordinators.values() if one.active), next(iter(self.coordinators.values())))
-
-    # --- life --------------------------------------------------------------------------------------------------------
+        return f"InProcessCluster({str(self.data_dir)!r}, brokers={self._broker_count})"
 
     def __enter__(self) -> InProcessCluster:
         self.start()
@@ -85,179 +105,341 @@ class InProcessCluster:
     ) -> None:
         self.stop()
 
-    def start(self, timeout_s: float = 20.0) -> None:
-        """Starts all parts and waits until they serve."""
-        self._stopped.clear()
-        self.coordinators.clear()
-        kept = read_json(self.data_dir / "coordinator-0" / "identity.json", CoordinatorIdentity)
-        self._cluster_id = kept.cluster_id if kept else ""
-        first = self.start_coordinator(wait=not self._cluster_id)
-        self._cluster_id = cluster_id = self._cluster_id or first.format(uuid.uuid4().hex)
-        for coordinator_id in range(1, self._coordinator_count):
-            self.start_coordinator(coordinator_id, wait=False)  # one by itself is not made a voter
-        for coordinator in self.coordinators.values():
-            _wait(coordinator.ready, timeout_s, "a coordinator", coordinator)
-        for broker_id in range(self.count):
-            self.start_broker(broker_id, cluster_id)
-        self.wait_ready(timeout_s)
+    @property
+    def bootstrap_servers(self) -> str:
+        """The addresses of the running brokers, for the `bootstrap_servers` setting of a client."""
+        return format_addresses([(HOST, broker.port) for _, broker in sorted(self._brokers.items())])
 
-    def start_coordinator(self, coordinator_id: int = 0, timeout_s: float = 20.0, wait: bool = True) -> Coordinator:
-        """Starts a coordinator, on what its directory holds."""
+    @property
+    def active_coordinator_id(self) -> int | None:
+        """The id of the active coordinator, or None during an election."""
+        return next((number for number, coordinator in self._coordinators.items() if coordinator.active), None)
+
+    # Starting and stopping
+
+    def start(self, timeout_s: float = START_TIMEOUT_S) -> None:
+        """Starts the cluster and waits until it is ready. A `with` statement calls this for you.
+
+        Args:
+            timeout_s: The maximum time to wait for each component, in seconds.
+
+        Raises:
+            RequestTimeout: A component did not become ready in time.
+        """
+        self._stopped.clear()
+        self._coordinators.clear()
+        self._network.attach()
+        identity = read_json(self.data_dir / "coordinator-0" / "identity.json", CoordinatorIdentity)
+        self._cluster_id = identity.cluster_id if identity else ""
+        first = self._launch_coordinator(0)
+        if not self._cluster_id:
+            _wait_until_ready(first, timeout_s)
+            with running_as(Node("coordinator", 0)):
+                self._cluster_id = first.format(uuid.uuid4().hex)
+        # A coordinator can only become ready together with a majority, so launch all of them before waiting.
+        for coordinator_id in range(1, self._coordinator_count):
+            self._launch_coordinator(coordinator_id)
+        for coordinator in self._coordinators.values():
+            _wait_until_ready(coordinator, timeout_s)
+        for broker_id in range(self._broker_count):
+            self._launch_broker(broker_id)
+        self._wait_for_brokers(timeout_s)
+        _poll(self._all_coordinators_vote, timeout_s, "The coordinators did not form a quorum")
+
+    def stop(self) -> None:
+        """Stops the cluster cleanly and keeps its files. You can start it again."""
+        # The coordinators stop first, so that they do not elect new leaders during the shutdown.
+        for coordinator in sorted(self._coordinators.values(), key=lambda one: one.active):
+            coordinator.stop()
+        for broker in self._brokers.values():
+            broker.stop()
+        for group_coordinator in self._groups.values():
+            group_coordinator.stop()
+        with self._starting:
+            while self._replicas:
+                self._replicas.popitem()[1].stop()
+        self._brokers.clear()
+        self._groups.clear()
+        self._network.detach()
+
+    def stop_broker(self, broker_id: int) -> None:
+        """Shuts a broker down in a controlled way, with its replica actors and its group coordinator.
+
+        The broker first hands the partitions that it leads to other replicas, as it does in a rolling restart.
+        """
+        self._stopped |= self._slots(broker_id)
+        with running_as(Node("broker", broker_id)):
+            self._brokers[broker_id].leave()
+        self._brokers.pop(broker_id).stop()
+        if broker_id in self._groups:
+            self._groups.pop(broker_id).stop()
+        for slot in range(self._pool_size):
+            self._replicas.pop((broker_id, slot)).stop()
+
+    def start_broker(self, broker_id: int) -> None:
+        """Starts a stopped broker on its old directory and waits until it is ready."""
+        self._stopped -= self._slots(broker_id)
+        self._launch_broker(broker_id)
+        self._wait_for_brokers(START_TIMEOUT_S)
+
+    def stop_replica(self, broker_id: int, slot: int = 0) -> None:
+        """Stops a replica actor without handing over its partitions, so they fail over as after a crash.
+
+        The actor's files stay intact. It remains stopped until you call `start_replica`.
+
+        Args:
+            broker_id: The broker that runs the actor.
+            slot: The actor's number within the broker, if the cluster has several per broker.
+        """
+        with self._starting:
+            self._stopped.add((broker_id, slot))
+            replica = self._replicas.pop((broker_id, slot))
+        replica.stop()
+
+    def start_replica(self, broker_id: int, slot: int = 0) -> None:
+        """Starts a stopped replica actor and waits until it is ready. It catches up in the background."""
+        self._stopped.discard((broker_id, slot))
+        self._launch_replica(self._brokers[broker_id].options, slot)
+        _wait_until_ready(self._replicas[broker_id, slot], START_TIMEOUT_S)
+
+    def stop_coordinator(self, coordinator_id: int) -> None:
+        """Stops a coordinator. If it was the active one, the others elect a successor."""
+        self._coordinators[coordinator_id].stop()
+
+    def start_coordinator(self, coordinator_id: int, wait: bool = True) -> None:
+        """Starts a stopped coordinator on its old directory.
+
+        Args:
+            coordinator_id: The coordinator to start.
+            wait: Whether to wait until it is ready. Pass False if a majority of the coordinators is still stopped.
+        """
+        coordinator = self._launch_coordinator(coordinator_id)
+        if wait:
+            _wait_until_ready(coordinator, START_TIMEOUT_S)
+
+    def stop_group_coordinator(self, broker_id: int) -> None:
+        """Stops a broker's group coordinator, if it is running, until you call `start_group_coordinator`."""
+        with self._starting:
+            self._stopped.add((broker_id, GROUP_COORDINATOR_SLOT))
+            group_coordinator = self._groups.pop(broker_id, None)
+        if group_coordinator is not None:
+            group_coordinator.stop()
+
+    def start_group_coordinator(self, broker_id: int) -> None:
+        """Starts a broker's group coordinator and waits until it is ready."""
+        self._stopped.discard((broker_id, GROUP_COORDINATOR_SLOT))
+        self._launch_group_coordinator(self._brokers[broker_id].options)
+        _wait_until_ready(self._groups[broker_id], START_TIMEOUT_S)
+
+    # Disk faults
+
+    def full_disk(self, broker_id: int) -> AbstractContextManager[None]:
+        """Makes every write to a broker's partitions fail with `ENOSPC` for the duration of a `with` block."""
+        return self._disks[broker_id].failing(errno.ENOSPC)
+
+    def failing_disk(self, broker_id: int) -> AbstractContextManager[None]:
+        """Makes every write and fsync of a broker's partitions fail with `EIO` for the duration of a `with` block.
+
+        A replica does not trust its log after such an error. To recover the broker, call `stop_replica` and
+        `start_replica` after the block.
+        """
+        return self._disks[broker_id].failing(errno.EIO)
+
+    def hanging_disk(self, broker_id: int) -> AbstractContextManager[None]:
+        """Blocks every write and fsync of a broker's partitions for the duration of a `with` block.
+
+        The blocked operations complete when the block ends. Do not stop the broker inside the block.
+        """
+        return self._disks[broker_id].hanging()
+
+    def power_off(self, broker_id: int, lost_records: int = 0) -> None:
+        """Stops a broker's replica actors as if the machine had lost power. Restart them with `start_replica`.
+
+        Args:
+            broker_id: The broker that loses power.
+            lost_records: The number of records at the end of each partition that had not reached the disk. A batch
+                is lost as a whole.
+        """
+        slots = range(self._pool_size)
+        partitions = [partition for slot in slots for partition in self._replicas[broker_id, slot].partitions]
+        for slot in slots:
+            self.stop_replica(broker_id, slot)
+        for partition in partitions:
+            log = Log.open(OsFiles(), str(partition.directory), partition.log.schema, partition.log.config)
+            log.truncate(max(log.log_start_offset, log.log_end_offset - lost_records))
+            log.close()
+        for path in (self.data_dir / str(broker_id)).glob("starts/*/replica-*"):
+            if (mark := read_json(path, Mark)) is not None:
+                write_json(path, msgspec.structs.replace(mark, boot_id="before the power loss", stopped=False))
+
+    # Damaged files
+
+    def segment_files(self, broker_id: int, topic: str, partition: int = 0) -> list[Path]:
+        """Returns the segment files of a broker's replica, oldest first.
+
+        Each file is an Arrow IPC stream. The list is empty if the broker stores nothing for the partition.
+        """
+        directories = self._partition_directories(broker_id, topic, partition)
+        return sorted(path for directory in directories for path in directory.glob("*.arrow"))
+
+    def corrupt_record(self, broker_id: int, topic: str, partition: int = 0, *, offset: int) -> None:
+        """Flips one bit on a broker's disk, in the batch that contains the record at `offset`.
+
+        Raises:
+            ValueError: The broker does not store that offset.
+        """
+        for segment in self.segment_files(broker_id, topic, partition):
+            for entry in np.fromfile(segment.with_suffix(".index"), ENTRY):
+                if entry["base_offset"] <= offset <= entry["last_offset"]:
+                    middle_of_body = int(entry["position"]) + (int(entry["header_length"]) + int(entry["length"])) // 2
+                    files = OsFiles()
+                    (byte,) = files.read(str(segment), middle_of_body, 1)
+                    files.overwrite(str(segment), middle_of_body, bytes([byte ^ 1]))
+                    return
+        raise ValueError(f"Broker {broker_id} does not store offset {offset} of {topic}-{partition}.")
+
+    def delete_partition_files(self, broker_id: int, topic: str, partition: int = 0) -> None:
+        """Deletes the directory of a broker's replica with all its files.
+
+        Raises:
+            ValueError: The broker has no directory for the partition.
+        """
+        directories = self._partition_directories(broker_id, topic, partition)
+        if not directories:
+            raise ValueError(f"Broker {broker_id} has no files for {topic}-{partition}.")
+        for directory in directories:
+            shutil.rmtree(directory)
+
+    # Network faults
+
+    def cut_broker_link(self, first: int, second: int) -> AbstractContextManager[None]:
+        """Disconnects two brokers from each other for the duration of a `with` block.
+
+        Open connections break and new connections fail immediately, in both directions. The other link faults work
+        in the same way.
+        """
+        return self._network.cut(lambda a, b: a == Node("broker", first) and b == Node("broker", second))
+
+    def cut_coordinator_link(self, broker_id: int) -> AbstractContextManager[None]:
+        """Disconnects a broker from all coordinators for the duration of a `with` block."""
+        return self._network.cut(lambda a, b: a == Node("broker", broker_id) and b.role == "coordinator")
+
+    def cut_client_link(self, broker_id: int) -> AbstractContextManager[None]:
+        """Disconnects the clients in this process from a broker for the duration of a `with` block.
+
+        Clients in other processes are not affected.
+        """
+        return self._network.cut(lambda a, b: a == Node("broker", broker_id) and b == CLIENT)
+
+    def isolate_coordinator(self, coordinator_id: int) -> AbstractContextManager[None]:
+        """Disconnects a coordinator from its peers, the brokers and the clients for the duration of a `with` block."""
+        return self._network.cut(lambda a, _: a == Node("coordinator", coordinator_id))
+
+    # Internals
+
+    def _launch_coordinator(self, coordinator_id: int) -> Coordinator:
         options = CoordinatorOptions(
             "inprocess",
             str(self.data_dir),
             HOST,
             HOST,
-            self.config,
+            self._config,
             node_id=f"node-{coordinator_id}",
             coordinator_id=coordinator_id,
             cluster_id=self._cluster_id,
-            peers=self._peers(),
+            peers=self._coordinator_addresses(),
         )
-        made = self.coordinators[coordinator_id] = Coordinator(options)
-        if wait:
-            _wait(made.ready, timeout_s, "a coordinator", made)
-        return made
+        with running_as(Node("coordinator", coordinator_id)):
+            self._coordinators[coordinator_id] = Coordinator(options)
+        return self._coordinators[coordinator_id]
 
-    def _peers(self) -> tuple[tuple[int, tuple[str, int]], ...]:
-        return tuple((i, (HOST, one.port)) for i, one in self.coordinators.items() if one.port)
+    def _coordinator_addresses(self) -> tuple[tuple[int, tuple[str, int]], ...]:
+        return tuple((number, (HOST, one.port)) for number, one in self._coordinators.items() if one.port)
 
-    def start_broker(self, broker_id: int, cluster_id: str) -> None:
-        """Starts a broker, which starts its replica actors."""
+    def _launch_broker(self, broker_id: int) -> None:
         options = BrokerOptions(
             name="inprocess",
-            cluster_id=cluster_id,
+            cluster_id=self._cluster_id,
             broker_id=broker_id,
             data_dir=str(self.data_dir),
             listen_host=HOST,
             advertised_host=HOST,
-            coordinators=tuple(address for _, address in self._peers()),
+            coordinators=tuple(address for _, address in self._coordinator_addresses()),
             token=None,
-            config=self.config,
+            config=self._config,
             node_id=f"node-{broker_id}",
-            pool_size=self.pool_size,
+            pool_size=self._pool_size,
         )
-        self.brokers[broker_id] = Broker(
-            options, lambda slot: self._start_replica(options, slot), lambda: self._start_groups(options)
-        )
+        with running_as(Node("broker", broker_id)):
+            self._brokers[broker_id] = Broker(
+                options, partial(self._launch_replica, options), partial(self._launch_group_coordinator, options)
+            )
 
-    def _start_replica(self, options: BrokerOptions, slot: int) -> None:
+    def _launch_replica(self, options: BrokerOptions, slot: int) -> None:
         key = (options.broker_id, slot)
-        # The broker's own thread and `start_replica` may come at once: only one of them starts it.
         with self._starting:
-            if key not in self._stopped and key not in self.replicas:
-                self.replicas[key] = ReplicaHost(options, slot, partial(self._replica_ends, key))
+            if key not in self._stopped and key not in self._replicas:
+                self._replicas[key] = self._new_replica(options, slot)
 
-    def _replica_ends(self, key: tuple[int, int], error: BaseException) -> None:
-        """One that gives way is started again, as Ray would; any other failure ends this process, as it would its."""
+    def _new_replica(self, options: BrokerOptions, slot: int) -> ReplicaHost:
+        on_failure = partial(self._on_replica_failure, (options.broker_id, slot))
+        with running_as(Node("broker", options.broker_id)):
+            return ReplicaHost(options, slot, on_failure, files=self._disks[options.broker_id])
+
+    def _on_replica_failure(self, key: tuple[int, int], error: BaseException) -> None:
+        """Restarts a replica actor that exits to recover its log, as Ray would. Other failures end the process."""
         if not isinstance(error, GivesWay):
             die(error)
-        threading.Thread(target=self._replace_replica, args=(key, self.replicas.get(key)), daemon=True).start()
+        threading.Thread(target=self._restart_replica, args=(key, self._replicas.get(key)), daemon=True).start()
 
-    def _replace_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
+    def _restart_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
         with self._starting:
-            if old is None or key in self._stopped or self.replicas.get(key) is not old:
+            if old is None or key in self._stopped or self._replicas.get(key) is not old:
                 return
             old.stop()
-            self.replicas[key] = ReplicaHost(old.options, old.slot, partial(self._replica_ends, key))
+            self._replicas[key] = self._new_replica(old.options, old.slot)
 
-    def _start_groups(self, options: BrokerOptions) -> None:
+    def _launch_group_coordinator(self, options: BrokerOptions) -> None:
         broker_id = options.broker_id
-        with self._starting:
-            if (broker_id, GROUPS) not in self._stopped and broker_id not in self.groups:
-                self.groups[broker_id] = GroupCoordinator(options)
+        with self._starting, running_as(Node("broker", broker_id)):
+            if (broker_id, GROUP_COORDINATOR_SLOT) not in self._stopped and broker_id not in self._groups:
+                self._groups[broker_id] = GroupCoordinator(options)
 
-    def wait_ready(self, timeout_s: float = 20.0) -> None:
-        """Waits until all brokers and replica actors serve."""
-        deadline = time.monotonic() + timeout_s
-        for broker in self.brokers.values():
-            _wait(broker.ready, deadline - time.monotonic(), "a broker", broker)
-        wanted = {(b, slot) for b in self.brokers for slot in range(self.pool_size)} - self._stopped
-        poll = _Poll(deadline)
-        while not wanted <= set(self.replicas):
-            poll.wait(f"replica actors {sorted(wanted - set(self.replicas))} are not started")
-        for key in wanted:
-            _wait(self.replicas[key].ready, deadline - time.monotonic(), "a replica actor", self.replicas[key])
+    def _wait_for_brokers(self, timeout_s: float) -> None:
+        for broker in self._brokers.values():
+            _wait_until_ready(broker, timeout_s)
+        expected = {(broker_id, slot) for broker_id in self._brokers for slot in range(self._pool_size)} - self._stopped
+        _poll(lambda: expected <= set(self._replicas), timeout_s, "The replica actors did not start")
+        for key in expected:
+            _wait_until_ready(self._replicas[key], timeout_s)
 
-    def stop(self) -> None:
-        """Stops everything, cleanly; first the coordinators: they would elect other leaders meanwhile."""
-        for coordinator in sorted(self.coordinators.values(), key=lambda one: one.active):
-            coordinator.stop()
-        for broker in self.brokers.values():
-            broker.stop()
-        for groups in self.groups.values():
-            groups.stop()
-        with self._starting:  # one may be giving way
-            while self.replicas:
-                self.replicas.popitem()[1].stop()
-        self.brokers.clear()
-        self.groups.clear()
+    def _all_coordinators_vote(self) -> bool:
+        return all(len(one.quorum.membership.voters) >= self._coordinator_count for one in self._coordinators.values())
 
-    # --- one by one --------------------------------------------------------------------------------------------------
+    def _slots(self, broker_id: int) -> set[tuple[int, int]]:
+        return {(broker_id, slot) for slot in (GROUP_COORDINATOR_SLOT, *range(self._pool_size))}
 
-    def stop_replica(self, broker_id: int, slot: int = 0) -> None:
-        """Stops a replica actor; its broker does not start it again until `start_replica`."""
-        self._stopped.add((broker_id, slot))
-        self.replicas.pop((broker_id, slot)).stop()
+    def _node_at(self, port: int) -> Node | None:
+        # The dictionaries are copied because other threads start and stop servers.
+        nodes = {server.port: Node("coordinator", number) for number, server in self._coordinators.copy().items()}
+        nodes |= {server.port: Node("broker", number) for number, server in self._brokers.copy().items()}
+        nodes |= {server.port: Node("broker", number) for number, server in self._groups.copy().items()}
+        nodes |= {server.port: Node("broker", number) for (number, _), server in self._replicas.copy().items()}
+        return nodes.get(port)
 
-    def start_replica(self, broker_id: int, slot: int = 0, timeout_s: float = 20.0) -> ReplicaHost:
-        """Starts a replica actor that was stopped: a new incarnation on the same directory and port."""
-        self._stopped.discard((broker_id, slot))
-        self._start_replica(self.brokers[broker_id].options, slot)
-        replica = self.replicas[broker_id, slot]
-        _wait(replica.ready, timeout_s, "a replica actor", replica)
-        return replica
-
-    def stop_groups(self, broker_id: int) -> None:
-        """Stops a group coordinator; its broker does not start it again until `start_groups`."""
-        self._stopped.add((broker_id, GROUPS))
-        self.groups.pop(broker_id).stop()
-
-    def start_groups(self, broker_id: int, timeout_s: float = 20.0) -> GroupCoordinator:
-        """Starts a group coordinator that was stopped: a new incarnation on the same port."""
-        self._stopped.discard((broker_id, GROUPS))
-        self._start_groups(self.brokers[broker_id].options)
-        made = self.groups[broker_id]
-        _wait(made.ready, timeout_s, "a group coordinator", made)
-        return made
-
-    def stop_broker(self, broker_id: int) -> None:
-        """Stops a broker with all beside it in order: first others lead what it leads."""
-        self._stopped |= {(broker_id, slot) for slot in (GROUPS, *range(self.pool_size))}
-        broker = self.brokers.pop(broker_id)
-        broker.leave()
-        broker.stop()
-        groups = self.groups.pop(broker_id, None)
-        if groups is not None:
-            groups.stop()
-        for slot in range(self.pool_size):
-            self.replicas.pop((broker_id, slot)).stop()
-
-    def restart_broker(self, broker_id: int, timeout_s: float = 20.0) -> None:
-        """Starts a broker that was stopped, on the same directory, and waits until all of it serves."""
-        self._stopped -= {(broker_id, slot) for slot in (GROUPS, *range(self.pool_size))}
-        self.start_broker(broker_id, self._cluster_id)
-        self.wait_ready(timeout_s)
-
-    def stop_coordinator(self, coordinator_id: int | None = None) -> int:
-        """Stops a coordinator, None: the active one; what runs goes on without it. Gives its id."""
-        stopped = self.coordinator.options.coordinator_id if coordinator_id is None else coordinator_id
-        self.coordinators[stopped].stop()
-        return stopped
+    def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
+        name = re.compile(rf"{re.escape(topic[:NAME_MAX])}-[0-9a-f]{{32}}-{partition}")
+        return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
 
 
-class _Poll:
-    """Waits in small steps until a deadline."""
-
-    def __init__(self, deadline: float) -> None:
-        self._deadline = deadline
-
-    def wait(self, what: str) -> None:
-        if time.monotonic() > self._deadline:
-            raise RequestTimeout(what)
-        time.sleep(0.01)
+def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | ReplicaHost, timeout_s: float) -> None:
+    if not server.ready.wait(timeout_s):
+        raise RequestTimeout(f"{server!r} did not become ready within {timeout_s:g} s: {server.report()}")
 
 
-def _wait(event: Any, timeout_s: float, what: str, who: Any) -> None:
-    if not event.wait(max(0.0, timeout_s)):
-        raise RequestTimeout(f"{what} did not come up: {who.report()}")
+def _poll(condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            raise RequestTimeout(f"{failure} within {timeout_s:g} s.")
+        time.sleep(POLL_INTERVAL_S)

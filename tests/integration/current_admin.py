@@ -35,6 +35,6 @@ def current_admin(cluster: InProcessCluster) -> Iterator[AdminClient]:
 
 def _decided(cluster: InProcessCluster) -> int:
     try:
-        return int(cluster.coordinator.look(lambda _, machine: machine.end))
+        return int(cluster._coordinators[cluster.active_coordinator_id or 0].look(lambda _, machine: machine.end))
     except RayQueueError:  # none is active
         return -1

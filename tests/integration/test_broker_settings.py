@@ -58,7 +58,7 @@ def test_a_longer_text_is_not_committed_with_an_offset(cluster: InProcessCluster
 
 
 def test_a_producer_is_told_how_many_requests_may_be_unanswered(cluster: InProcessCluster) -> None:
-    (replica,) = cluster.replicas.values()
+    (replica,) = cluster._replicas.values()
     exchange = DataChannel(HOST, replica.port).exchange(Hello(PROTOCOL_VERSION, "produce"), 5.0)
     try:
         assert exchange.welcome.max_in_flight == CONFIG["max.in.flight.requests"]
@@ -90,7 +90,7 @@ def test_a_push_to_a_consumer_has_no_more_batches_than_fit(cluster: InProcessClu
 
 
 def test_a_request_waits_while_what_was_read_and_not_written_is_too_much(cluster: InProcessCluster) -> None:
-    budget = cluster.replicas[0, 0]._budget
+    budget = cluster._replicas[0, 0]._budget
     with Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
         budget.acquire(1 << 20)
         acked = producer.produce("t", b"v")
@@ -101,13 +101,13 @@ def test_a_request_waits_while_what_was_read_and_not_written_is_too_much(cluster
 
 
 def test_how_often_retention_looks(cluster: InProcessCluster) -> None:
-    replica = cluster.replicas[0, 0]
+    replica = cluster._replicas[0, 0]
     eventually(lambda: replica._next_retention_ms, WAIT_S)
     assert replica._next_retention_ms <= boot_ms() + 10
 
 
 def test_times_of_replicas(cluster: InProcessCluster) -> None:
-    assert {one.replica._limits for one in cluster.replicas[0, 0]._table} == {Limits(54_321, 12_345)}
+    assert {one.replica._limits for one in cluster._replicas[0, 0]._table} == {Limits(54_321, 12_345)}
 
 
 def test_what_compaction_may_use(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +120,7 @@ def test_what_compaction_may_use(cluster: InProcessCluster, monkeypatch: pytest.
     monkeypatch.setattr(Log, "compact", compact)
     with AdminClient(bootstrap_servers=cluster.bootstrap_servers) as admin:
         admin.create_topic("compacted", config={"cleanup.policy": "compact"})
-    host = cluster.replicas[0, 0]
+    host = cluster._replicas[0, 0]
     host._hands.compact(next(one for one in host._table if one.topic == "compacted"), Plan(0, 0), 0)
     work = works.get(timeout=WAIT_S)
     assert work.memory == 1 << 20

@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[InProcessCluster]:
 
 
 def hosted(cluster: InProcessCluster, broker_id: int) -> HostedPartition:
-    (found,) = cluster.replicas[broker_id, 0]._table
+    (found,) = cluster._replicas[broker_id, 0]._table
     return found
 
 

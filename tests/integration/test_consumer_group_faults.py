@@ -136,10 +136,10 @@ def test_without_its_coordinator_a_member_reads_on_and_a_commit_waits_for_the_ne
     settle(one, partitions=2)
     assert [one.consumer.position((topic, partition)) for partition in (0, 1)] == [0, 0]
     broker = coordinator_of(one)
-    world.cluster.stop_groups(broker)
+    world.cluster.stop_group_coordinator(broker)
     world.fill(topic, 20, 0)
     poll_until([one], lambda: len(one.got) == 20, "records")
-    back = threading.Timer(1.0, lambda: world.cluster.start_groups(broker))
+    back = threading.Timer(1.0, lambda: world.cluster.start_group_coordinator(broker))
     back.start()
     one.consumer.commit()
     back.join()
@@ -156,14 +156,14 @@ def test_a_commit_that_nobody_takes_in_time_says_so(world: World) -> None:
     one = One(world, topic, group_id=group, enable_auto_commit=False, request_timeout_ms=2000)
     poll_until([one], lambda: len(one.got) == 5, "records")
     broker = coordinator_of(one)
-    world.cluster.stop_groups(broker)
+    world.cluster.stop_group_coordinator(broker)
     try:
         begun = time.monotonic()
         with pytest.raises(RayQueueError) as caught:
             one.consumer.commit()
         assert caught.value.retriable and time.monotonic() - begun < WAIT_S
     finally:
-        world.cluster.start_groups(broker)
+        world.cluster.start_group_coordinator(broker)
     eventually(lambda: one.consumer.commit() or True, WAIT_S)
     assert one.consumer.committed((topic, 0)) == 5
 
@@ -173,10 +173,10 @@ def test_after_its_session_without_a_coordinator_a_member_lets_go_and_comes_back
     one = One(world, topic, group_id=group, session_timeout_ms=1000, heartbeat_interval_ms=200)
     settle(one, partitions=2)
     broker = coordinator_of(one)
-    world.cluster.stop_groups(broker)
+    world.cluster.stop_group_coordinator(broker)
     poll_until([one], lambda: one.told[-1] == ("lost", [0, 1]), "it lets go")
     assert one.holds == []
-    world.cluster.start_groups(broker)
+    world.cluster.start_group_coordinator(broker)
     settle(one, partitions=2)
 
 
@@ -200,7 +200,7 @@ def test_the_broker_of_its_coordinator_ends_and_the_group_goes_on_at_another(wor
         assert [first.told, second.told] == told, "nobody has lost anything"
         assert coordinator_of(first) != broker
     finally:
-        world.cluster.restart_broker(broker)
+        world.cluster.start_broker(broker)
 
 
 def test_offsets_outlive_a_stop_of_all_group_coordinators(world: World) -> None:
@@ -208,12 +208,12 @@ def test_offsets_outlive_a_stop_of_all_group_coordinators(world: World) -> None:
     world.fill(topic, 9)
     with world.consumer(topic, group_id=group) as consumer:
         take(consumer, 4)
-    brokers = sorted(world.cluster.groups)
+    brokers = sorted(world.cluster._groups)
     for broker in brokers:
-        world.cluster.stop_groups(broker)
+        world.cluster.stop_group_coordinator(broker)
     with world.consumer(group_id=group, request_timeout_ms=500) as look, pytest.raises(RayQueueError) as caught:
         look.committed((topic, 0))
     assert isinstance(caught.value, GroupCoordinatorNotAvailable) or caught.value.retriable
     for broker in brokers:
-        world.cluster.start_groups(broker)
+        world.cluster.start_group_coordinator(broker)
     assert numbers(take(world.consumer(topic, group_id=group), 5)) == [4, 5, 6, 7, 8]

@@ -35,7 +35,7 @@ def test_a_known_topic_is_assigned_while_all_brokers_are_away_and_read_on(tmp_pa
         with pytest.raises(BrokerNotAvailable):
             new.assign(TopicPartition(topic, 0, 0))
 
-        cluster.restart_broker(0)
+        cluster.start_broker(0)
         assert numbers(got + take(consumer, 7 - len(got))) == list(range(3, 10))
         world.fill(topic, 1, 1)
         assert [one.partition for one in take(consumer, 1)] == [1]
@@ -74,7 +74,7 @@ def test_a_broker_that_hangs_holds_up_no_client(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path, brokers=2) as cluster:
         world = World(cluster)
         topic = world.topic()
-        server = cluster.brokers[0]._server
+        server = cluster._brokers[0]._server
         assert server is not None
         server._actions["metadata"] = lambda _: let_go.wait(WAIT_S)
         try:

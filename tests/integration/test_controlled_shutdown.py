@@ -69,7 +69,7 @@ def test_a_rolling_restart_is_not_noticed(tmp_path: Path) -> None:
                     cluster.stop_broker(leader)
                     assert leader_of(admin) != leader
                     load.more(50)
-                    cluster.restart_broker(leader)
+                    cluster.start_broker(leader)
                     eventually(lambda: in_sync(admin) or load.errors, TIMEOUT_S, "in sync")
                 load.more(50)
         assert [int(value) for value in read_all(cluster)] == list(range(load.acked))
@@ -83,7 +83,7 @@ def test_a_producer_is_sent_on_while_its_old_leader_flushes_its_logs(
     with InProcessCluster(tmp_path, brokers=3) as cluster, current_admin(cluster) as admin:
         admin.create_topic("t", 1, replication_factor=3)
         leader = leader_of(admin)
-        (log,) = [one.log for one in cluster.replicas[leader, 0]._table]
+        (log,) = [one.log for one in cluster._replicas[leader, 0]._table]
         close = log.close
         monkeypatch.setattr(log, "close", lambda: (closing.set(), flushed.wait(2 * TIMEOUT_S), close()))
         stopping = threading.Thread(target=cluster.stop_broker, args=(leader,))
@@ -106,7 +106,7 @@ def test_each_step_of_a_stop_in_order(tmp_path: Path) -> None:
         servers = cluster.bootstrap_servers
         with current_admin(cluster) as admin:
             admin.create_topic("t", 6, replication_factor=3)
-            assert cluster.brokers[0].leave() == 0
+            assert cluster._brokers[0].leave() == 0
             partitions = admin.describe_topic("t").partitions
             assert all(p.leader != 0 and 0 not in p.isr for p in partitions)
             epochs = [p.leader_epoch for p in partitions]
@@ -116,5 +116,5 @@ def test_each_step_of_a_stop_in_order(tmp_path: Path) -> None:
             cluster.stop_broker(0)
             eventually(lambda: not any(b.alive for b in admin.describe_cluster().brokers if not b.broker_id), TIMEOUT_S)
             assert [p.leader_epoch for p in admin.describe_topic("t").partitions] == epochs
-            cluster.restart_broker(0)
+            cluster.start_broker(0)
             eventually(lambda: in_sync(admin), TIMEOUT_S, "in sync")

@@ -36,7 +36,7 @@ class Topic:
         monkeypatch.setattr(fetch_link, "on_this_host", here)
 
     def hosted(self, broker_id: int) -> HostedPartition:
-        (found,) = self.cluster.replicas[broker_id, 0]._table
+        (found,) = self.cluster._replicas[broker_id, 0]._table
         return found
 
     def produce(self, *values: bytes) -> None:
@@ -120,7 +120,7 @@ def test_a_follower_that_is_out_of_the_isr_sends_its_readers_to_the_leader(topic
         follows(consumer, topic)
         near = topic.hosted(topic.near)
         near.replica._isr = [topic.leader, topic.other]
-        topic.cluster.replicas[topic.near, 0]._driver.call(near.notify)
+        topic.cluster._replicas[topic.near, 0]._driver.call(near.notify)
         follows(consumer, topic, wanted=False)
         topic.produce(b"2")
         assert values(consumer, 1) == [b"2"]

@@ -109,13 +109,13 @@ def test_what_is_wrong_is_said(cluster: InProcessCluster, admin: AdminClient) ->
 
 def test_every_shard_can_be_found(cluster: InProcessCluster) -> None:
     client(cluster, "any").committed()
-    channel = Channel("127.0.0.1", cluster.brokers[0].port)
+    channel = Channel("127.0.0.1", cluster._brokers[0].port)
     try:
         for shard in range(4):
             found = channel.call(
                 "find_group_coordinator", FindGroupCoordinator("", shard=shard), GroupCoordinatorAddress, WAIT_S
             )
-            assert (found.shard, found.port) == (shard, cluster.groups[0].port)
+            assert (found.shard, found.port) == (shard, cluster._groups[0].port)
         with pytest.raises(errors.GroupCoordinatorNotAvailable, match="4 shards"):
             channel.call("find_group_coordinator", FindGroupCoordinator("", shard=4), GroupCoordinatorAddress, WAIT_S)
     finally:
@@ -137,10 +137,10 @@ def test_a_group_coordinator_that_ends_is_started_again(cluster: InProcessCluste
     with TestMember(one, ["clicks"]).settle(PARTITIONS) as member:
         offsets = dict.fromkeys(member.holds, 3)
         member.commit(offsets)
-        before = cluster.groups.pop(0)
+        before = cluster._groups.pop(0)
         before.stop()  # its broker starts another one
         assert one.committed() == offsets
-        after = cluster.groups[0]
+        after = cluster._groups[0]
         assert after is not before and after.port == before.port
         assert member.beat().error == "" and len(member.holds) == PARTITIONS, "it goes on under its epoch"
     eventually(lambda: not one.describe().members, WAIT_S, "the end of the member without a connection")

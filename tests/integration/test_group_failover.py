@@ -43,7 +43,7 @@ def in_sync(cluster: InProcessCluster) -> bool:
     def look(state: object, index: int, epoch: int) -> bool:
         return all(len(one.isr) == 3 for one in state.topics[GROUPS_TOPIC].partitions)  # type: ignore[attr-defined]
 
-    broker = next(iter(cluster.brokers.values()))
+    broker = next(iter(cluster._brokers.values()))
     return broker._follower.read(look)
 
 
@@ -70,8 +70,8 @@ def test_the_group_coordinator_ends(cluster: InProcessCluster, client: GroupClie
     with TestMember(client, ["clicks"]).settle(PARTITIONS) as member:
         member.commit(of(member, 1))
         broker_id = client.find().broker_id
-        cluster.stop_groups(broker_id)
-        cluster.start_groups(broker_id)
+        cluster.stop_group_coordinator(broker_id)
+        cluster.start_group_coordinator(broker_id)
         check_goes_on(client, member, 1)
 
 
@@ -92,10 +92,10 @@ def test_both_end_and_come_back(cluster: InProcessCluster, client: GroupClient) 
         member.commit(of(member, 1))
         broker_id = client.find().broker_id
         cluster.stop_replica(broker_id)
-        cluster.stop_groups(broker_id)
+        cluster.stop_group_coordinator(broker_id)
         check_goes_on(client, member, 1)
         cluster.start_replica(broker_id)
-        cluster.start_groups(broker_id)
+        cluster.start_group_coordinator(broker_id)
         eventually(lambda: in_sync(cluster), WAIT_S)
         check_goes_on(client, member, 2)
 
@@ -103,9 +103,9 @@ def test_both_end_and_come_back(cluster: InProcessCluster, client: GroupClient) 
 def test_all_end_at_once_and_what_they_had_on_disk_is_gone(cluster: InProcessCluster, client: GroupClient) -> None:
     with TestMember(client, ["clicks"]).settle(PARTITIONS) as member:
         member.commit(of(member, 1))
-        eventually(lambda: len(cluster.groups) == 3, WAIT_S)
+        eventually(lambda: len(cluster._groups) == 3, WAIT_S)
         for broker_id in range(3):
-            cluster.stop_groups(broker_id)
+            cluster.stop_group_coordinator(broker_id)
         for broker_id in range(3):
             cluster.stop_replica(broker_id)
         for broker_id in range(3):
@@ -114,7 +114,7 @@ def test_all_end_at_once_and_what_they_had_on_disk_is_gone(cluster: InProcessClu
             (root / "locks" / "groups").unlink()
         for broker_id in range(3):
             cluster.start_replica(broker_id)
-            cluster.start_groups(broker_id)
+            cluster.start_group_coordinator(broker_id)
         check_goes_on(client, member, 1)
 
 
@@ -126,8 +126,8 @@ def test_a_broker_is_restarted(cluster: InProcessCluster, client: GroupClient) -
         cluster.stop_broker(broker_id)
         check_goes_on(client, member, 1)
         assert client.find().broker_id != broker_id
-        cluster.restart_broker(broker_id)
-        eventually(lambda: broker_id in cluster.groups and cluster.groups[broker_id].ready.is_set(), WAIT_S)
+        cluster.start_broker(broker_id)
+        eventually(lambda: broker_id in cluster._groups and cluster._groups[broker_id].ready.is_set(), WAIT_S)
         check_goes_on(client, member, 2)
 
 
@@ -190,7 +190,7 @@ def test_what_was_committed_never_goes_back(cluster: InProcessCluster, client: G
         assert seen >= before, f"{before} was committed, {seen} is read"
 
     assert client.commit({partition: 0}) == [""]
-    eventually(lambda: len(cluster.groups) == 3, WAIT_S)
+    eventually(lambda: len(cluster._groups) == 3, WAIT_S)
     thread = threading.Thread(target=commit)
     thread.start()
     rng = random.Random(seed)
@@ -201,15 +201,15 @@ def test_what_was_committed_never_goes_back(cluster: InProcessCluster, client: G
             if what == "broker":
                 cluster.stop_broker(broker_id)
                 check()
-                cluster.restart_broker(broker_id)
+                cluster.start_broker(broker_id)
             if what in ("groups", "both"):
-                cluster.stop_groups(broker_id)
+                cluster.stop_group_coordinator(broker_id)
             if what in ("replica", "both"):
                 cluster.stop_replica(broker_id)
                 check()
                 cluster.start_replica(broker_id)
             if what in ("groups", "both"):
-                cluster.start_groups(broker_id)
+                cluster.start_group_coordinator(broker_id)
             check()
             before = acked[0]
             eventually(lambda before=before: acked[0] > before or problems, WAIT_S)  # type: ignore[misc]

@@ -33,7 +33,7 @@ def cluster(tmp_path: Any) -> Iterator[InProcessCluster]:
     """A cluster whose topic of groups nobody serves."""
     with InProcessCluster(tmp_path, config={"offsets.topic.num.partitions": 1}) as one:
         GroupClient(one.bootstrap_servers, "g").committed()
-        one.stop_groups(0)
+        one.stop_group_coordinator(0)
         yield one
 
 
@@ -45,7 +45,7 @@ def place(cluster: InProcessCluster, epoch: int | None = None) -> Place:
         where = actor.host, actor.port, actor.incarnation
         return Place(partition.topic_id, 0, leader_epoch, actor.broker_id, *where)
 
-    return cluster.brokers[0]._follower.read(look)
+    return cluster._brokers[0]._follower.read(look)
 
 
 class Owner:

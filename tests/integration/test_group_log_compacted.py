@@ -47,8 +47,8 @@ def test_a_group_is_resumed_from_a_compacted_log(cluster: InProcessCluster) -> N
                 assert member.commit(dict.fromkeys(sorted(member.holds), offset)) == ["", ""]
             eventually(lambda: size() < all_of_it / 5, WAIT_S, "a compacted log")
             broker_id = client.find().broker_id
-            cluster.stop_groups(broker_id)
-            cluster.start_groups(broker_id)
+            cluster.stop_group_coordinator(broker_id)
+            cluster.start_group_coordinator(broker_id)
             assert client.committed() == dict.fromkeys(sorted(member.holds), COMMITS)
             epoch = member.epoch
             assert member.beat().error == "" and member.epoch == epoch

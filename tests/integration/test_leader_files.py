@@ -34,7 +34,7 @@ def test_what_cannot_be_read_from_the_leaders_file_is_sent(tmp_path: Path, monke
         with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
             for _ in range(4):
                 producer.produce_batch("t", table).result(TIMEOUT_S)
-        logs = [next(iter(cluster.replicas[broker_id, 0]._table)) for broker_id in range(3)]
+        logs = [next(iter(cluster._replicas[broker_id, 0]._table)) for broker_id in range(3)]
         eventually(lambda: all(one.log.log_end_offset == 4 * ROWS for one in logs), TIMEOUT_S)
         first, *others = [b"".join(file.read_bytes() for file in one.directory.glob("*.arrow")) for one in logs]
         assert all(other == first for other in others)
@@ -56,11 +56,11 @@ def test_a_file_that_is_gone_concerns_nobody_but_its_own_partition(
     with InProcessCluster(tmp_path, brokers=2) as cluster:
         with rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers) as admin:
             admin.create_topic("t", replication_factor=2)
-        logs = [eventually(lambda at=at: list(cluster.replicas[at, 0]._table), TIMEOUT_S)[0] for at in range(2)]
+        logs = [eventually(lambda at=at: list(cluster._replicas[at, 0]._table), TIMEOUT_S)[0] for at in range(2)]
         follower = next(at for at in range(2) if not logs[at].leading)
         with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
             producer.produce_batch("t", table.slice(0, 1)).result(TIMEOUT_S)
-            (link,) = cluster.replicas[follower, 0]._hands._links._links.values()
+            (link,) = cluster._replicas[follower, 0]._hands._links._links.values()
             for _ in range(10):
                 producer.produce_batch("t", table).result(TIMEOUT_S)
         assert logs[follower].log.log_end_offset == 10 * ROWS + 1

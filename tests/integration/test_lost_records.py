@@ -152,7 +152,7 @@ def test_the_loss_of_an_only_replica_is_said_and_the_partition_goes_on(
         shutil.rmtree(tmp_path / "0" / "partitions")
         cluster.start_replica(0)
         assert producer.produce("empty", b"value").result(TIMEOUT_S).offset == 0
-        assert [one.log.log_end_offset for one in cluster.replicas[0, 0]._table if one.topic == "t"] == [0]
+        assert [one.log.log_end_offset for one in cluster._replicas[0, 0]._table if one.topic == "t"] == [0]
     assert caplog.text.count("has lost records that were acked") == 1
 
 
@@ -327,7 +327,7 @@ def test_a_closed_segment_that_is_lost_is_copied_again(tmp_path: Path, number: i
                 os.truncate(segment, segment.stat().st_size // 2)
             cluster.start_replica(first)
             eventually(lambda: len(admin.describe_topic("t").partitions[0].isr) == 2, TIMEOUT_S)
-            assert all(one.log.hole is None for host in cluster.replicas.values() for one in host._table)
+            assert all(one.log.hole is None for host in cluster._replicas.values() for one in host._table)
             cluster.stop_replica(1 - first)
             eventually(lambda: admin.describe_topic("t").partitions[0].leader == first, TIMEOUT_S)
             cluster.start_replica(1 - first)

@@ -63,7 +63,7 @@ class Replicas:
         )
 
     def log(self, broker_id: int) -> Log:
-        return next(one.log for one in self.cluster.replicas[broker_id, 0]._table if one.topic == "t")
+        return next(one.log for one in self.cluster._replicas[broker_id, 0]._table if one.topic == "t")
 
     def files(self, broker_id: int, suffix: str) -> list[Path]:
         return sorted(self.directory.glob(f"{broker_id}/partitions/t-*/*.{suffix}"))
@@ -178,7 +178,7 @@ def test_committed_offsets_outlast_damage_at_the_next_leader(replicas: Replicas)
     assert segment is not None
     hosted = {
         broker_id: next(one for one in host._table if one.directory.name == segment.parent.name)
-        for (broker_id, _), host in replicas.cluster.replicas.items()
+        for (broker_id, _), host in replicas.cluster._replicas.items()
     }
     (leader,) = [broker_id for broker_id, one in hosted.items() if one.leading]
     for broker_id in set(hosted) - {leader}:
@@ -207,7 +207,7 @@ def test_a_log_that_starts_inside_a_damaged_batch_is_measured(replicas: Replicas
         producer.produce_batch("t", [{"value": b"deleted"}, {"value": b"kept"}]).result(TIMEOUT_S)
     replicas.admin.delete_records({("t", 0): start})
     replicas.damage(leader, b"kept")
-    table = replicas.cluster.replicas[leader, 0]._table
+    table = replicas.cluster._replicas[leader, 0]._table
     query = MeasureQuery(next(iter(table)).topic_id, 0, start, start + 1)
     assert not measure(table.find, MeasureRequest([query], 1)).answers[0].error
     assert replicas.find(leader, b"kept")
@@ -216,13 +216,13 @@ def test_a_log_that_starts_inside_a_damaged_batch_is_measured(replicas: Replicas
 @pytest.mark.parametrize(("suffix", "number"), [("arrow", 0), ("arrow", 2), ("arrow", -1), ("index", 2), ("index", -1)])
 def test_a_file_that_a_running_leader_loses_costs_no_record(replicas: Replicas, suffix: str, number: int) -> None:
     leader = replicas.order[0]
-    process = replicas.cluster.replicas[leader, 0]
+    process = replicas.cluster._replicas[leader, 0]
     replicas.files(leader, suffix)[number].unlink()
     replicas.log(leader)._state.release()  # as when nobody has read for a while
     with replicas.consumer() as consumer:
         assert [message.value for message in consumer] == VALUES
     replicas.await_whole(leader)
-    assert (replicas.cluster.replicas[leader, 0] is process) == ((suffix, number) == ("index", 2))
+    assert (replicas.cluster._replicas[leader, 0] is process) == ((suffix, number) == ("index", 2))
 
 
 @pytest.mark.parametrize("suffix", ["index", "arrow"])
@@ -232,7 +232,7 @@ def test_a_replica_that_misses_a_file_when_it_appends_comes_back(replicas: Repli
     log = replicas.log(damaged)
     replicas.files(damaged, suffix)[-1].unlink()
     log._state.release()
-    host = replicas.cluster.replicas[damaged, 0]
+    host = replicas.cluster._replicas[damaged, 0]
     end, marks = host._hands.end_process, []
     # A real process ends at once: what counts is the mark of that moment.
     host._hands.end_process = lambda error: (marks.append(json.loads(host._mark._path.read_text())), end(error))
@@ -258,7 +258,7 @@ def test_a_leader_that_cannot_feed_a_new_follower_gives_way(replicas: Replicas) 
 def test_a_leader_that_the_isr_needs_gives_way_only_once_the_third_replica_is_back(replicas: Replicas) -> None:
     """That one has lost all, and cannot catch up before the leader has given way."""
     leader, _, third = replicas.order
-    (partition,) = replicas.cluster.replicas[leader, 0]._table
+    (partition,) = replicas.cluster._replicas[leader, 0]._table
     replicas.empty(third)
     eventually(lambda: third not in partition.assignment.isr, TIMEOUT_S)
     replicas.files(leader, "arrow")[0].unlink()
@@ -295,10 +295,10 @@ def test_nobody_gives_up_a_copy_that_another_needs(replicas: Replicas) -> None:
     for number, broker_id in enumerate(replicas.order):
         replicas.files(broker_id, "arrow")[number].unlink()
         replicas.log(broker_id)._state.release()
-    processes = dict(replicas.cluster.replicas)
+    processes = dict(replicas.cluster._replicas)
     with replicas.consumer() as consumer, pytest.raises(CorruptRecord, match="broker .*is gone"):
         consumer.poll(TIMEOUT_S)
-    assert replicas.cluster.replicas == processes
+    assert replicas.cluster._replicas == processes
     assert all(sum(bool(replicas.find(one, value)) for one in replicas.order) >= 2 for value in VALUES)
 
 
@@ -345,7 +345,7 @@ def test_a_lost_start_waits_for_a_replica_that_has_not_registered(replicas: Repl
     with patch.object(GivingWay, "look"):
         replicas.lead_with_hole(others, 0)
         replicas.await_in_sync(3)
-        (partition,) = replicas.cluster.replicas[leader, 0]._table
+        (partition,) = replicas.cluster._replicas[leader, 0]._table
         eventually(lambda: len(partition.replica._isr) == 3, TIMEOUT_S)
         partition.peers = {}
         with pytest.raises(BrokerNotAvailable, match="not registered"):
@@ -355,7 +355,7 @@ def test_a_lost_start_waits_for_a_replica_that_has_not_registered(replicas: Repl
 
 def test_a_check_of_replicas_that_are_in_sync_no_more_counts_for_nothing(replicas: Replicas) -> None:
     leader, follower, _ = replicas.order
-    (partition,) = replicas.cluster.replicas[leader, 0]._table
+    (partition,) = replicas.cluster._replicas[leader, 0]._table
 
     def meanwhile(*_: object) -> None:
         replicas.cluster.stop_replica(follower)
@@ -368,7 +368,7 @@ def test_a_check_of_replicas_that_are_in_sync_no_more_counts_for_nothing(replica
 
 def test_nobody_gives_way_for_a_copy_that_was_only_slow(replicas: Replicas) -> None:
     leader = replicas.order[0]
-    (partition,) = replicas.cluster.replicas[leader, 0]._table
+    (partition,) = replicas.cluster._replicas[leader, 0]._table
     replicas.damage(leader, VALUES[0])
     answers = [BrokerNotAvailable("slow"), BrokerNotAvailable("slow"), DEFAULT]
     with patch.object(replica_actions, "read_batch", wraps=read_repair.read_batch, side_effect=answers):
@@ -378,7 +378,7 @@ def test_nobody_gives_way_for_a_copy_that_was_only_slow(replicas: Replicas) -> N
 
 def test_a_replica_that_has_a_hole_to_cut_off_does_not_give_way_again(replicas: Replicas) -> None:
     follower = replicas.order[1]
-    (partition,) = replicas.cluster.replicas[follower, 0]._table
+    (partition,) = replicas.cluster._replicas[follower, 0]._table
     replicas.files(follower, "arrow")[0].unlink()
     partition.log.note_hole(0)
     with patch.object(GivingWay, "at") as gives_way, pytest.raises(NotLeaderOrFollower):
@@ -389,7 +389,7 @@ def test_a_replica_that_has_a_hole_to_cut_off_does_not_give_way_again(replicas: 
 def test_what_is_deleted_while_the_others_check_their_logs_needs_no_repair(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host = replicas.cluster.replicas[replicas.order[0], 0]
+    host = replicas.cluster._replicas[replicas.order[0], 0]
     (partition,) = host._table
     replicas.files(replicas.order[0], "arrow")[0].unlink()
     deleting = partial(host._driver.call, partial(partition.delete_before, 20, 0, 0))

@@ -163,7 +163,7 @@ def test_nobody_waits_for_a_throttled_copy_and_without_the_throttle_it_goes_on_a
         for _ in range(100):
             producer.produce("t", bytes(10_000)).result(TIMEOUT_S)
         admin.reassign_partitions({("t", 0): target}, throttle=1_000)  # a quarter of an hour
-        there = cluster.replicas[other, 0]._table
+        there = cluster._replicas[other, 0]._table
         eventually(lambda: any(one.log.log_end_offset for one in there), TIMEOUT_S)
         for _ in range(10):
             producer.produce("t", b"x").result(TIMEOUT_S)  # followers in sync ack as ever

@@ -96,7 +96,7 @@ def test_a_replica_actor_that_cannot_write_its_nonce_says_so_and_tries_again(
     nonce.mkdir()  # as good as a full disk: the file cannot be written
     with pytest.raises(errors.RequestTimeout):
         cluster.start_replica(0, timeout_s=0)
-    replica = cluster.replicas[0, 0]
+    replica = cluster._replicas[0, 0]
     eventually(lambda: "directory" in replica.report().problem, TIMEOUT_S)
     nonce.rmdir()
     assert replica.ready.wait(TIMEOUT_S)

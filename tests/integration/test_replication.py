@@ -33,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[InProcessCluster]:
 
 
 def hosted(cluster: InProcessCluster, broker_id: int, partition: int = 0) -> HostedPartition:
-    (found,) = [one for one in cluster.replicas[broker_id, 0]._table if one.partition == partition]
+    (found,) = [one for one in cluster._replicas[broker_id, 0]._table if one.partition == partition]
     return found
 
 
@@ -310,8 +310,8 @@ def test_a_log_that_another_process_of_the_broker_still_has_open_is_waited_for(
         cluster.stop_replica(away)
         holder.take(key)
         cluster._stopped.discard((away, 0))
-        cluster._start_replica(cluster.brokers[away].options, 0)  # `start_replica` waits until it serves
-        table = cluster.replicas[away, 0]._table
+        cluster._launch_replica(cluster._brokers[away].options, 0)  # `start_replica` waits until it serves
+        table = cluster._replicas[away, 0]._table
         eventually(lambda: key in table.failed, TIMEOUT_S)
         assert len(table) == 0
         producer.produce("t", b"second").result(TIMEOUT_S)
@@ -360,7 +360,7 @@ def test_an_only_replica_leads_again_with_what_is_left(cluster: InProcessCluster
         for partition in range(3):
             producer.produce("t", b"record", partition=partition).result(TIMEOUT_S)
     for broker_id in range(3):
-        root = next(iter(cluster.replicas[broker_id, 0]._table)).directory.parent.parent
+        root = next(iter(cluster._replicas[broker_id, 0]._table)).directory.parent.parent
         cluster.stop_replica(broker_id)
         write_json(root / "starts" / "0-1" / "replica-0", Mark("another boot", os.stat(root).st_dev))
         cluster.start_replica(broker_id)

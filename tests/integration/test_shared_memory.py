@@ -243,7 +243,7 @@ def test_what_was_given_up_keeps_its_place_until_it_is_answered(
         return message
 
     monkeypatch.setattr(ClientMemory, "write", noted)
-    replica = world.cluster.replicas[0, 0]
+    replica = world.cluster._replicas[0, 0]
     with Producer(
         bootstrap_servers=world.cluster.bootstrap_servers, delivery_timeout_ms=300, request_timeout_ms=30_000
     ) as producer:

@@ -158,12 +158,13 @@ def test_real_brokers_and_coordinators_answer_until_they_end_or_hang(tmp_path: P
     with InProcessCluster(tmp_path, brokers=2, coordinators=3) as cluster:
         locks = [*tmp_path.glob("coordinator-*/lock"), *(tmp_path / str(number) / "lock" for number in range(2))]
         assert len(locks) == 5 and all(map(answers, locks))
-        stopped = cluster.stop_coordinator()
+        stopped = cluster.active_coordinator_id
+        cluster.stop_coordinator(stopped)
         assert [lock for lock in locks if not answers(lock)] == [tmp_path / f"coordinator-{stopped}" / "lock"]
-        cluster.brokers[0]._follower.read(lambda *_: stays_silent(tmp_path / "0" / "lock"))
-        number = next(i for i in cluster.coordinators if i != stopped)
+        cluster._brokers[0]._follower.read(lambda *_: stays_silent(tmp_path / "0" / "lock"))
+        number = next(i for i in cluster._coordinators if i != stopped)
         lock = tmp_path / f"coordinator-{number}" / "lock"
-        cluster.coordinators[number]._driver.call(lambda: stays_silent(lock))
+        cluster._coordinators[number]._driver.call(lambda: stays_silent(lock))
         assert answers(tmp_path / "1" / "lock") and eventually(lambda: answers(lock), WAIT_S)
     assert not any(map(answers, locks))
 

@@ -48,7 +48,7 @@ def until(process: PartitionReplica, condition: Callable[[], bool]) -> None:
 
 def test_one_stands_by_and_takes_over_the_slot_with_all_its_records(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path) as cluster:
-        options = cluster.brokers[0].options
+        options = cluster._brokers[0].options
         spare = PartitionReplica(options, options.pool_size, fail)
         try:
             until(spare, lambda: spare.report().state == "waiting")
@@ -57,7 +57,7 @@ def test_one_stands_by_and_takes_over_the_slot_with_all_its_records(tmp_path: Pa
             rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers).create_topic("t")
             with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
                 assert producer.produce("t", b"before").result(WAIT_S).offset == 0
-                port = cluster.replicas[0, 0].port
+                port = cluster._replicas[0, 0].port
                 cluster.stop_replica(0)
                 assert producer.produce("t", b"after").result(WAIT_S).offset == 1
             report = spare.report()
@@ -68,7 +68,7 @@ def test_one_stands_by_and_takes_over_the_slot_with_all_its_records(tmp_path: Pa
 
 def test_its_own_slot_comes_first_and_one_that_stopped_takes_none(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path, replicas=2) as cluster:
-        options = cluster.brokers[0].options
+        options = cluster._brokers[0].options
         for slot in (0, 1):
             cluster.stop_replica(0, slot)
         second = PartitionReplica(options, 1, fail)
@@ -98,7 +98,7 @@ def test_the_end_of_the_process_that_holds_the_lock_is_seen_at_once(
     watched: list[int] = []
     seen_by(monkeypatch, partition_replica, "os", pidfd_open=lambda pid: (watched.append(pid), os.pidfd_open(pid))[1])
     with InProcessCluster(tmp_path) as cluster:
-        options = cluster.brokers[0].options
+        options = cluster._brokers[0].options
         cluster.stop_replica(0)
         child = holder(DirectoryLock(replica_lock(Path(options.directory), 0)))
         spare = PartitionReplica(options, options.pool_size, fail)

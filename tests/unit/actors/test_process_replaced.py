@@ -31,7 +31,7 @@ def late(incarnation: str) -> RegisterReplicaActor:
 
 def late_broker(cluster: InProcessCluster, incarnation: str) -> RegisterBroker:
     """Of a broker's process that is over by now."""
-    (known,) = cluster.coordinator.overview().brokers
+    (known,) = cluster._coordinators[cluster.active_coordinator_id or 0].overview().brokers
     return RegisterBroker(0, known.directory_id, incarnation, HOST, 1, known.node_id, known.pool_size)
 
 
@@ -51,10 +51,10 @@ def test_one_that_reads_of_a_registration_after_its_own_ends(tmp_path: Path) -> 
         rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers).create_topic("t")
         cluster.stop_replica(0)
         failures: list[BaseException] = []
-        replica = ReplicaHost(cluster.brokers[0].options, 0, failures.append)
+        replica = ReplicaHost(cluster._brokers[0].options, 0, failures.append)
         eventually(lambda: replica.report().state == "running", WAIT_S, "that it serves")
         assert not failures
-        cluster.coordinator.ask(late("over"))
+        cluster._coordinators[cluster.active_coordinator_id or 0].ask(late("over"))
         check_ends(cluster, replica, failures)
 
 
@@ -65,30 +65,30 @@ def test_one_that_was_replaced_before_it_heard_of_its_registration_ends(
         rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers).create_topic("t")
         cluster.stop_replica(0)
         for incarnation in ("mine", "over"):  # ours was taken, its answer lost
-            cluster.coordinator.ask(late(incarnation))
+            cluster._coordinators[cluster.active_coordinator_id or 0].ask(late(incarnation))
         failures: list[BaseException] = []
         with monkeypatch.context() as patched:
             patched.setattr(registration, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="mine")))
-            replica = ReplicaHost(cluster.brokers[0].options, 0, failures.append)
+            replica = ReplicaHost(cluster._brokers[0].options, 0, failures.append)
         check_ends(cluster, replica, failures)
 
 
 def test_one_that_stands_by_takes_over_from_a_replaced_one(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path) as cluster:
         rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers).create_topic("t")
-        options = cluster.brokers[0].options
+        options = cluster._brokers[0].options
         failures: list[BaseException] = []
         processes = [PartitionReplica(options, options.pool_size, failures.append)]
         try:
             cluster.stop_replica(0)
             eventually(lambda: processes[0].report().state == "running", WAIT_S, "that it takes over")
             processes.append(PartitionReplica(options, 0, failures.append))
-            cluster.coordinator.ask(late("over"))
+            cluster._coordinators[cluster.active_coordinator_id or 0].ask(late("over"))
             eventually(lambda: bool(failures), WAIT_S, "that it ends")
             processes.pop(0).stop()
             with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
                 assert producer.produce("t", b"x").result(WAIT_S).offset == 0
-            (actor,) = cluster.coordinator.overview().replica_actors
+            (actor,) = cluster._coordinators[cluster.active_coordinator_id or 0].overview().replica_actors
             assert actor.incarnation == processes[0].report().incarnation and len(failures) == 1
         finally:
             for process in processes:
@@ -102,15 +102,15 @@ def check_begins_anew(cluster: InProcessCluster, replaced: Broker, failures: lis
         assert isinstance(failures[0], ProcessReplaced)
     finally:
         replaced.stop()
-    cluster.start_broker(0, replaced.options.cluster_id)
-    cluster.wait_ready()
-    (known,) = cluster.coordinator.overview().brokers
-    assert known.incarnation == cluster.brokers[0].incarnation and known.port == cluster.brokers[0].port
+    cluster._launch_broker(0)
+    cluster._wait_for_brokers(20)
+    (known,) = cluster._coordinators[cluster.active_coordinator_id or 0].overview().brokers
+    assert known.incarnation == cluster._brokers[0].incarnation and known.port == cluster._brokers[0].port
 
 
 def ended(cluster: InProcessCluster) -> Broker:
     """The broker's process is over; its replica actor goes on."""
-    broker = cluster.brokers.pop(0)
+    broker = cluster._brokers.pop(0)
     broker.stop()
     return broker
 
@@ -124,7 +124,7 @@ def test_a_broker_that_reads_of_a_registration_after_its_own_ends(tmp_path: Path
         failures: list[BaseException] = []
         replaced = next_process(ended(cluster), failures)
         assert replaced.ready.wait(WAIT_S) and not failures
-        cluster.coordinator.ask(late_broker(cluster, "over"))
+        cluster._coordinators[cluster.active_coordinator_id or 0].ask(late_broker(cluster, "over"))
         check_begins_anew(cluster, replaced, failures)
 
 
@@ -134,7 +134,7 @@ def test_a_broker_that_was_replaced_before_it_heard_of_its_registration_ends(
     with InProcessCluster(tmp_path) as cluster:
         before = ended(cluster)
         for incarnation in ("mine", "over"):  # ours was taken, its answer lost
-            cluster.coordinator.ask(late_broker(cluster, incarnation))
+            cluster._coordinators[cluster.active_coordinator_id or 0].ask(late_broker(cluster, incarnation))
         failures: list[BaseException] = []
         with monkeypatch.context() as patched:
             patched.setattr(registration, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="mine")))
@@ -169,15 +169,15 @@ def test_a_group_coordinator_in_whose_place_another_is_registered_ends(tmp_path:
     with InProcessCluster(tmp_path) as cluster:
         client = GroupClient(cluster.bootstrap_servers, "g")
         client.committed()
-        cluster.stop_groups(0)
+        cluster.stop_group_coordinator(0)
         failures: list[BaseException] = []
-        groups = GroupCoordinator(cluster.brokers[0].options, failures.append)
+        groups = GroupCoordinator(cluster._brokers[0].options, failures.append)
         assert groups.ready.wait(WAIT_S) and not failures
-        cluster.coordinator.ask(RegisterGroupActor(0, "over", HOST, 1))
+        cluster._coordinators[cluster.active_coordinator_id or 0].ask(RegisterGroupActor(0, "over", HOST, 1))
         try:
             eventually(lambda: bool(failures), WAIT_S, "that it ends")
             assert isinstance(failures[0], ProcessReplaced)
         finally:
             groups.stop()
-        cluster.start_groups(0)
+        cluster.start_group_coordinator(0)
         assert client.committed() == {}

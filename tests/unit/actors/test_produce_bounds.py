@@ -96,8 +96,8 @@ def test_what_waits_for_a_follower_does_not_keep_others_out(tmp_path: Path) -> N
         admin.create_topic("well", partitions=2, replication_factor=1)
         leader = admin.describe_topic("slow").partitions[0].leader
         beside = next(one.partition for one in admin.describe_topic("well").partitions if one.leader == leader)
-        led = next(one for one in cluster.replicas[leader, 0]._table if one.topic == "slow")
-        follower, goes_on = cluster.replicas[1 - leader, 0], threading.Event()
+        led = next(one for one in cluster._replicas[leader, 0]._table if one.topic == "slow")
+        follower, goes_on = cluster._replicas[1 - leader, 0], threading.Event()
         follower._driver.post(RunInLoop(lambda: goes_on.wait(WAIT_S)))
         with (
             rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as first,

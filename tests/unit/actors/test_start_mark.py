@@ -317,7 +317,7 @@ def test_a_flush_that_finds_its_log_closed_does_not_make_the_next_start_unclean(
             acked.result(WAIT_S)  # its flush came behind the other one
             with pytest.raises(RayQueueError):
                 lost.result(WAIT_S)
-        path = Path(cluster.brokers[0].options.directory) / FIRST
+        path = Path(cluster._brokers[0].options.directory) / FIRST
         mark = read_json(path, Mark)
     assert mark is not None and not mark.unclean
 

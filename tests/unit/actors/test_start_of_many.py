@@ -49,7 +49,7 @@ def test_a_change_of_many_partitions_takes_the_loop_a_few_turns(
     monkeypatch.setattr(partition_table, "HAND_OVER_MAX", 16)
     with InProcessCluster(tmp_path) as cluster, AdminClient(bootstrap_servers=cluster.bootstrap_servers) as admin:
         admin.create_topic("many", PARTITIONS)
-        host = cluster.replicas[0, 0]
+        host = cluster._replicas[0, 0]
         changed: list[int] = []
         inside = host._inside
 

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue.actors.processes.directory_files import BrokerIdentity, read_json
 from rayqueue.actors.replication import partition_table
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.waiting import eventually
@@ -107,7 +106,7 @@ def put_back(directory: Path, copy: str) -> None:
 
 def refuses(cluster: InProcessCluster) -> bool:
     """Whether the replica actor says that it does not go on."""
-    return (0, 0) in cluster.replicas and "older copy" in cluster.replicas[0, 0].report().problem
+    return (0, 0) in cluster._replicas and "older copy" in cluster._replicas[0, 0].report().problem
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -122,7 +121,7 @@ def test_an_older_copy_of_the_metadata_is_refused(tmp_path: Path, is_lost: bool)
     put_back(tmp_path, "copy")
     for _ in range(3):
         with InProcessCluster(tmp_path, brokers=0) as cluster:
-            cluster.start_broker(0, read_json(tmp_path / "0" / "identity.json", BrokerIdentity).cluster_id)
+            cluster._launch_broker(0)
             eventually(partial(refuses, cluster), WAIT_S, "that it says so")
     assert records(tmp_path, "new") == records(tmp_path, "old") == 1
     if is_lost:

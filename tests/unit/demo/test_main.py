@@ -41,7 +41,7 @@ class Clusters:
             ]  # fmt: skip
         processes = [
             ProcessStatus("replica", b, slot, "running", "", "", b, "", str(cluster.data_dir / str(b)), "")
-            for b, slot in cluster.replicas
+            for b, slot in cluster._replicas
         ]
         return ClusterStatus(name, "", cluster.bootstrap_servers, False, "", 1, 1, processes, topics)
 

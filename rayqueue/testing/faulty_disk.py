@@ -1,0 +1,50 @@
+"""A file system that fails or blocks on request. `InProcessCluster` gives one to each broker."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from rayqueue.storage.files import AppendFile, OsFiles, Piece
+
+
+class FaultyDisk(OsFiles):
+    """The real file system, with switches for write errors and blocked writes."""
+
+    def __init__(self) -> None:
+        self._errno = 0
+        self._responsive = threading.Event()
+        self._responsive.set()
+
+    @contextmanager
+    def failing(self, code: int) -> Iterator[None]:
+        """Makes writes fail with the given errno. With EIO, fsync fails too."""
+        self._errno = code
+        try:
+            yield
+        finally:
+            self._errno = 0
+
+    @contextmanager
+    def hanging(self) -> Iterator[None]:
+        """Blocks writes and fsyncs. They complete normally after the block."""
+        self._responsive.clear()
+        try:
+            yield
+        finally:
+            self._responsive.set()
+
+    def write(self, file: AppendFile, pieces: Sequence[Piece | memoryview]) -> int:
+        self._responsive.wait()
+        if code := self._errno:
+            raise OSError(code, os.strerror(code), file.path)
+        return super().write(file, pieces)
+
+    def sync(self, file: AppendFile) -> None:
+        self._responsive.wait()
+        if self._errno == errno.EIO:
+            raise OSError(errno.EIO, os.strerror(errno.EIO), file.path)
+        super().sync(file)

@@ -1,0 +1,35 @@
+"""Polling for conditions that other threads or processes make true."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+POLL_INTERVAL_S = 0.02
+
+
+def wait_until(condition: Callable[[], T], timeout: float = 30.0, description: str = "the condition") -> T:
+    """Calls `condition` repeatedly until it returns a true value.
+
+    Use it instead of a sleep after a fault, because elections and replication happen in the background.
+
+    Args:
+        condition: A function without arguments. An exception that it raises ends the wait.
+        timeout: The maximum time to wait, in seconds.
+        description: What you are waiting for. It appears in the error message.
+
+    Returns:
+        The first true value that `condition` returned.
+
+    Raises:
+        AssertionError: The condition was still false after `timeout` seconds.
+    """
+    deadline = time.monotonic() + timeout
+    while not (result := condition()):
+        if time.monotonic() >= deadline:
+            raise AssertionError(f"Timed out after {timeout:g} s waiting for {description}.")
+        time.sleep(POLL_INTERVAL_S)
+    return result

@@ -1,0 +1,66 @@
+"""Fixtures for the acceptance suite.
+
+These tests must survive a rewrite of rayqueue's internals. They use only the names in `rayqueue.__all__`, the objects
+that those return, and the command line. `make lint` enforces this. They assert the type and the fields of an error,
+not its wording.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+
+from rayqueue.testing import InProcessCluster
+from tests.acceptance.support import Env
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    """A one-broker cluster for all tests of a module. Tests must not stop or damage it."""
+    # Some tests write records with old timestamps, which the default retention would delete.
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config={"retention.ms": -1}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def env(shared_cluster: InProcessCluster) -> Iterator[Env]:
+    """Clients for the shared cluster. Each test creates its own topics with `env.topic()`."""
+    with closing(Env(shared_cluster)) as env:
+        yield env
+
+
+@pytest.fixture
+def start_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Env]]:
+    """A function that starts a cluster for this test only. It takes the keyword arguments of `InProcessCluster`."""
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> Env:
+            cluster = stack.enter_context(InProcessCluster(tmp_path_factory.mktemp("cluster"), **options))
+            return stack.enter_context(closing(Env(cluster)))
+
+        yield start
+
+
+@pytest.fixture
+def single(start_cluster: Callable[..., Env]) -> Env:
+    """A one-broker cluster for this test only."""
+    return start_cluster()
+
+
+@pytest.fixture
+def replicated(start_cluster: Callable[..., Env]) -> Env:
+    """A three-broker cluster for this test only. Topics default to three replicas and `min.insync.replicas=2`."""
+    return start_cluster(brokers=3)
+
+
+@pytest.fixture(scope="module")
+def ray_connection(ray_address: str) -> Iterator[None]:
+    """Connects this process to the Ray instance that the test session shares."""
+    import ray  # Importing Ray takes a second, and most tests do not need it.
+
+    ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
+    yield
+    ray.shutdown()

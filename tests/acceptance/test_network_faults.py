@@ -1,0 +1,74 @@
+"""Cut links between brokers, coordinators and clients lose no acknowledged record."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from rayqueue import errors
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT, Env, continuous_traffic, numbers, take
+
+SHORT_LAG = {"replica.lag.time.max.ms": 1000}
+
+
+def test_follower_cut_off_from_its_leader_leaves_the_isr_and_rejoins(start_cluster):
+    env = start_cluster(brokers=3, config=SHORT_LAG)
+    topic = env.topic()
+    leader, (follower, other) = env.leader(topic), env.followers(topic)
+    with continuous_traffic(env, topic) as traffic:
+        with env.cluster.cut_broker_link(leader, follower):
+            env.wait_for_isr(topic, [leader, other])
+            traffic.wait_for_progress()
+        env.wait_for_isr(topic)
+
+
+def test_isolated_leader_is_replaced_and_acknowledges_nothing_on_its_own(replicated: Env):
+    env, topic = replicated, replicated.topic()
+    leader, followers = env.leader(topic), env.followers(topic)
+    with continuous_traffic(env, topic) as traffic:
+        with ExitStack() as faults:
+            for follower in followers:
+                faults.enter_context(env.cluster.cut_broker_link(leader, follower))
+            faults.enter_context(env.cluster.cut_coordinator_link(leader))
+            traffic.wait_for_progress()
+            env.wait_for_isr(topic, followers)
+        env.wait_for_isr(topic)
+    env.move_leader(topic, leader)
+    assert env.read_numbers(topic) == traffic.consumed
+
+
+def test_leader_cut_off_from_the_coordinator_is_replaced(replicated: Env):
+    env, topic = replicated, replicated.topic()
+    leader = env.leader(topic)
+    with continuous_traffic(env, topic) as traffic:
+        with env.cluster.cut_coordinator_link(leader):
+            wait_until(lambda: env.leader(topic) != leader)
+            traffic.wait_for_progress()
+        env.wait_for_isr(topic)
+
+
+def test_clients_resume_after_their_link_to_the_leader_heals(replicated: Env):
+    env, topic = replicated, replicated.topic()
+    producer, consumer = env.producer(), env.consumer(topic, mapped_reads=False)
+    producer.produce(topic, b"0").result(TIMEOUT)
+    assert numbers(take(consumer, 1)) == [0]
+    with env.cluster.cut_client_link(env.leader(topic)):
+        pending = producer.produce(topic, b"1")
+        with pytest.raises(errors.DeliveryTimeout):
+            env.producer(delivery_timeout_ms=500, request_timeout_ms=400).produce(topic, b"-1").result(TIMEOUT)
+        assert not pending.done()
+    assert pending.result(TIMEOUT).offset == 1
+    assert numbers(take(consumer, 1)) == [1]
+    assert env.read_numbers(topic) == [0, 1]
+
+
+def test_isolated_coordinator_is_replaced(start_cluster):
+    env = start_cluster(brokers=3, coordinators=3)
+    topic = env.topic()
+    isolated = env.cluster.active_coordinator_id
+    with continuous_traffic(env, topic), env.cluster.isolate_coordinator(isolated):
+        wait_until(lambda: env.cluster.active_coordinator_id not in (None, isolated))
+        created = env.topic()
+    assert set(env.admin.list_topics()) == {topic, created}
