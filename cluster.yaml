@@ -1,11 +1,17 @@
-# A Ray cluster of machines you have (Ray's "local" provider), with rayqueue on each. Change the addresses and the
-# user, then, from the checkout:
+# Runs Ray and rayqueue on machines that you already have, using Ray's "local" provider.
+# Set the IP addresses and the SSH user below. Then run these commands in the repository:
 #
-#   make wheel                                     # dist/*.whl, which `file_mounts` copies to every node
-#   ray up cluster.yaml                            # starts Ray on the head and the workers
-#   ray exec cluster.yaml 'rayqueue start --data-dir ~/rayqueue-data'    # a broker on every node; prints the address
+#   make wheel
+#   ray up cluster.yaml
+#   ray exec cluster.yaml 'rayqueue start --data-dir ~/rayqueue-data'
 #
-# `ray down cluster.yaml` ends Ray; the data stays in ~/rayqueue-data on each node. docs/operations.md has the rest.
+# The last command starts one broker on every node, and prints the cluster's address and token.
+# `ray down cluster.yaml` stops Ray. The data remains in ~/rayqueue-data on each node.
+#
+# Ray 2.61 and later require a Ray authentication token on every node. `ray up` creates one in ~/.ray/auth_token if
+# you have none, and copies it to the nodes. The nodes install the latest Ray, so run `ray up` with Ray 2.61 or later.
+#
+# See docs/deployment.md for details.
 
 cluster_name: rayqueue
 
@@ -21,19 +27,19 @@ auth:
 min_workers: 2
 max_workers: 2
 
-# rayqueue has to be installed on every node: Ray's py_modules would leave the actors out.
+# rayqueue must be installed on every node, so the wheel is copied to each of them.
 file_mounts:
   "~/rayqueue-dist": "dist"
 
 setup_commands:
-  # The data directory, the same path on every node. Where a disk is mounted for it, make this a link to that.
+  # The data directory has the same path on every node. To use a dedicated disk, make it a symbolic link.
   - mkdir -p ~/rayqueue-data
   - python3 -m venv ~/rayqueue-venv
   - ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.whl
   - ~/rayqueue-venv/bin/pip install --quiet ~/rayqueue-dist/*.whl
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
-# Workers run at nice 15 unless told otherwise; a log's processes should not yield to whatever else runs.
+# Ray runs its workers at a low CPU priority (nice 15). RAY_worker_niceness=0 gives the brokers normal priority.
 head_start_ray_commands:
   - ~/rayqueue-venv/bin/ray stop
   - RAY_worker_niceness=0 ~/rayqueue-venv/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml

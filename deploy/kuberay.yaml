@@ -1,37 +1,37 @@
-# rayqueue on Kubernetes with KubeRay (RayCluster v1): three pods, a broker and a volume in each. An example: choose
-# image, sizes and storage class, then
+# Runs rayqueue on Kubernetes with KubeRay. There are three pods, each with one broker and one persistent volume.
+# This example has not been tested on a Kubernetes cluster. See docs/deployment.md for details.
 #
-#   kubectl apply -f deploy/kuberay.yaml
-#   kubectl exec service/rayqueue-head-svc -- rayqueue start           # a broker on every pod; prints address and token
+# 1. Run `make wheel`, and build an image that has the same Ray version as your clients:
 #
-# `start` is needed once, and again after the head pod was lost (below). docs/operations.md has the rest.
+#      FROM rayproject/ray:2.61.0-py311
+#      COPY dist/*.whl /tmp/
+#      RUN pip install --no-cache-dir /tmp/*.whl
 #
-# Image: Ray's, in the version of your clients, with the wheel in it (`make wheel`):
+# 2. Set the image, the sizes and the storage class below.
 #
-#   FROM rayproject/ray:2.60.0-py311
-#   COPY dist/*.whl /tmp/
-#   RUN pip install --no-cache-dir /tmp/*.whl
+# 3. Create Ray's authentication token, deploy the pods, and start rayqueue:
 #
-# What to know of volumes. A RayCluster has no volumeClaimTemplates as a StatefulSet has: all pods of a worker group
-# come from one template, and would all mount the one claim that it names. So each broker is a worker group of one pod with
-# a claim of its own: a pod that is made anew finds its directory, and with it its broker id and its logs. A generic
-# ephemeral volume (`ephemeral.volumeClaimTemplate`) would give a group of many pods a volume each, but one that is
-# deleted with its pod: every restart would be the loss of a disk. The claims below outlive the RayCluster, too.
+#      kubectl create secret generic rayqueue-ray-token --from-literal=auth_token="$(openssl rand -hex 32)"
+#      kubectl apply -f deploy/kuberay.yaml
+#      kubectl exec service/rayqueue-head-svc -- rayqueue start
 #
-# What to know of pods. A pod that is made anew has another address: clients inside the Ray cluster find it through Ray;
-# give others the addresses of all pods, and the new ones when all have changed. The head pod takes Ray's GCS with it,
-# unless the RayCluster has gcsFaultToleranceOptions: KubeRay then makes all pods anew, and after `rayqueue start`
-# everything is there. No autoscaling: brokers ask Ray for no CPU, so Ray would take their nodes for idle.
+# Volumes: All pods of a worker group mount the same claim, so each broker has its own group of one pod. A recreated
+# pod finds its broker ID and its data on the volume. Do not use ephemeral volumes, which are deleted with the pod.
 #
-# Its fields are checked by the project's tests, and it was validated against KubeRay's CRD; it has not been run on a
-# Kubernetes cluster by the project.
+# Addresses: A recreated pod has a new IP address. Clients in the Ray cluster find it automatically. Give other clients
+# the addresses of all pods, and update the list before all of them have changed.
+#
+# Head failure: Without gcsFaultToleranceOptions, KubeRay recreates all pods when the head pod is lost. Run
+# `rayqueue start` again to restore the cluster with its data.
+#
+# Autoscaling: The number of pods is fixed, because each broker needs its own volume.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: rayqueue-data-head
 spec:
   accessModes: [ReadWriteOnce]
-  # storageClassName: local disks, if there are some; else what the cluster's default gives
+  # Set storageClassName to use local disks if you have them.
   resources:
     requests:
       storage: 100Gi
@@ -61,7 +61,7 @@ kind: RayCluster
 metadata:
   name: rayqueue
 spec:
-  rayVersion: 2.60.0
+  rayVersion: 2.61.0
   enableInTreeAutoscaling: false
   headGroupSpec:
     rayStartParams: {}
@@ -70,7 +70,7 @@ spec:
         labels:
           app: rayqueue
       spec:
-        # One pod a machine: to Ray every pod is a node, and two replicas on one machine are lost together.
+        # Spread the pods over machines, so that one machine failure does not take down two replicas.
         topologySpreadConstraints: &spread
           - maxSkew: 1
             topologyKey: kubernetes.io/hostname
@@ -79,7 +79,7 @@ spec:
               matchLabels:
                 app: rayqueue
         securityContext: &owner
-          fsGroup: 100  # the group of the user `ray` in Ray's images, who has to write to the volume
+          fsGroup: 100  # Lets the user `ray` in Ray's images write to the volume.
         containers:
           - &ray
             name: ray
@@ -87,8 +87,15 @@ spec:
             env:
               - name: RAYQUEUE_DATA_DIR
                 value: /data/rayqueue
-              - name: RAY_worker_niceness  # a log's processes should not yield to whatever else runs
+              - name: RAY_worker_niceness  # Gives the brokers normal CPU priority. Ray's default is nice 15.
                 value: "0"
+              - name: RAY_AUTH_MODE
+                value: token
+              - name: RAY_AUTH_TOKEN  # Every Ray node needs the same token.
+                valueFrom:
+                  secretKeyRef:
+                    name: rayqueue-ray-token
+                    key: auth_token
             resources:
               requests:
                 cpu: "2"

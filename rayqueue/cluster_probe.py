@@ -59,7 +59,7 @@ def probe_ray() -> RayProbe:
         nodes = ray.nodes()
     except Exception as error:  # whatever Ray raises is the finding
         reason = next(iter(str(error).splitlines()), "")
-        return RayProbe(ray.__version__, f"{type(error).__name__}: {reason}")
+        return RayProbe(ray.__version__, reason or type(error).__name__)
     alive = [node for node in nodes if node["Alive"]]
     return RayProbe(ray.__version__, "", len(nodes) - len(alive), _probe_nodes(ray, alive))
 

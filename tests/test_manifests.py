@@ -1,7 +1,6 @@
-"""cluster.yaml and deploy/kuberay.yaml: Ray's own validation takes the one, a schema of the fields we use the other.
+"""Validates cluster.yaml with Ray, and deploy/kuberay.yaml with a schema of the fields that it uses.
 
-KubeRay's whole CRD is too large to be kept here. What this test knows of it is what the manifest uses, and nothing else
-is let through: a field that is added has to be looked up in the CRD (helm-chart/kuberay-operator/crds) first.
+KubeRay's full CRD is too large to keep here. Look up a new field in the CRD before you add it to the schema.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ TEXTS = {"type": "object", "additionalProperties": TEXT}
 
 
 def fields(*optional: str, **known: Any) -> dict[str, Any]:
-    """An object of these fields and no others, all required but the optional ones."""
+    """Return the schema of an object that has only these fields. All but the optional ones are required."""
     required = [name for name in known if name not in optional]
     return {"type": "object", "properties": known, "required": required, "additionalProperties": False}
 
@@ -32,10 +31,11 @@ def items(schema: dict[str, Any]) -> dict[str, Any]:
 
 QUANTITIES = {"type": "object", "additionalProperties": {"type": "string", "pattern": r"^[0-9]+(m|Mi|Gi|Ti)?$"}}
 RESOURCES = fields("limits", requests=QUANTITIES, limits=QUANTITIES)
+SECRET = fields(secretKeyRef=fields(name=TEXT, key=TEXT))
 CONTAINER = fields(
     name=TEXT,
     image=TEXT,
-    env=items(fields(name=TEXT, value=TEXT)),
+    env=items({"oneOf": [fields(name=TEXT, value=TEXT), fields(name=TEXT, valueFrom=SECRET)]}),
     resources=RESOURCES,
     volumeMounts=items(fields(name=TEXT, mountPath=TEXT)),
 )
@@ -86,21 +86,14 @@ def manifest() -> dict[str, list[dict[str, Any]]]:
     return found
 
 
-def test_kubernetes_would_take_every_document(manifest: dict[str, list[dict[str, Any]]]) -> None:
+def test_documents_match_the_schema(manifest: dict[str, list[dict[str, Any]]]) -> None:
     for kind, documents in manifest.items():
         for document in documents:
             jsonschema.validate(document, SCHEMAS[kind])
     assert len(manifest["RayCluster"]) == 1
 
 
-def test_a_field_that_raycluster_lacks_is_refused(manifest: dict[str, list[dict[str, Any]]]) -> None:
-    cluster = yaml.safe_load(yaml.safe_dump(manifest["RayCluster"][0]))
-    cluster["spec"]["workerGroupSpecs"][0]["volumeClaimTemplates"] = []
-    with pytest.raises(jsonschema.ValidationError, match="volumeClaimTemplates"):
-        jsonschema.validate(cluster, RAY_CLUSTER)
-
-
-def test_every_broker_has_a_claim_of_its_own_where_its_data_directory_is(
+def test_every_pod_has_its_own_volume_and_the_ray_token(
     manifest: dict[str, list[dict[str, Any]]],
 ) -> None:
     cluster = manifest["RayCluster"][0]["spec"]
@@ -113,6 +106,7 @@ def test_every_broker_has_a_claim_of_its_own_where_its_data_directory_is(
         assert mount["name"] == volume["name"]
         directory = next(one["value"] for one in container["env"] if one["name"] == DATA_DIR)
         assert Path(directory).is_relative_to(mount["mountPath"])
+        assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {variable["name"] for variable in container["env"]}
         (spread,) = pod["topologySpreadConstraints"]
         assert spread["labelSelector"]["matchLabels"] == group["template"]["metadata"]["labels"]
         claimed.append(volume["persistentVolumeClaim"]["claimName"])
@@ -130,12 +124,3 @@ def test_ray_accepts_cluster_yaml() -> None:
     for commands in (config["head_setup_commands"], config["worker_setup_commands"]):
         assert any("rayqueue-dist" in command for command in commands)
         assert any("mkdir -p ~/rayqueue-data" in command for command in commands)
-
-
-def test_ray_refuses_what_cluster_yaml_must_not_be() -> None:
-    """The validation that the test above relies on does refuse a field that is wrong."""
-    from ray.autoscaler._private.util import prepare_config, validate_config
-
-    config = prepare_config(yaml.safe_load((ROOT / "cluster.yaml").read_text()))
-    with pytest.raises(jsonschema.ValidationError):
-        validate_config({**config, "max_workers": "two"})

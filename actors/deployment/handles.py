@@ -50,9 +50,9 @@ _NAME = re.compile(r"[a-zA-Z0-9._-]{1,100}")
 def check_cluster_name(name: str) -> None:
     """Raises ConfigError unless a cluster can be called so."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):
-        address = ": an address is for clients, as in Producer(bootstrap_servers=...)" if ":" in str(name) else ""
+        hint = " To connect to an address, use bootstrap_servers or --bootstrap-servers." if ":" in str(name) else ""
         raise ConfigError(
-            f"a cluster's name is 1 to 100 characters from a-z, A-Z, 0-9, '.', '_', '-', not {name!r}{address}"
+            f"Invalid cluster name {name!r}. A name has 1 to 100 letters, digits, dots, underscores or hyphens.{hint}"
         )
 
 
@@ -104,11 +104,11 @@ def ask(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S)
         cause = error.cause
         if isinstance(cause, RayQueueError):
             raise type(cause)(str(cause)) from error
-        raise RayQueueError(f"{method} failed in its actor: {cause!r}") from error
+        raise RayQueueError(f"The actor call {method} failed: {cause!r}") from error
     except ray.exceptions.GetTimeoutError:
-        raise RequestTimeout(f"an actor did not answer {method} in {timeout_s:g} s") from None
+        raise RequestTimeout(f"The actor call {method} timed out after {timeout_s:g} s") from None
     except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"an actor cannot be reached: {str(error).splitlines()[0]}") from error
+        raise BrokerNotAvailable(f"Cannot reach an actor: {str(error).splitlines()[0]}") from error
 
 
 def ask_any(some: list[Any], method: str, timeout_s: float) -> Any:
@@ -119,7 +119,7 @@ def ask_any(some: list[Any], method: str, timeout_s: float) -> Any:
     """
     asked = [getattr(handle, method).remote() for handle in some]
     deadline = time.monotonic() + timeout_s
-    refusals = [f"none of {len(some)} answered {method} in {timeout_s:g} s"]
+    refusals = [f"None of {len(some)} actors responded to {method} within {timeout_s:g} s"]
     while asked:
         done, asked = ray.wait(asked, num_returns=1, timeout=max(0.0, deadline - time.monotonic()))
         if not done:

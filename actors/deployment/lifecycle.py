@@ -61,11 +61,13 @@ def overview(name: str, timeout_s: float = handles.CALL_TIMEOUT_S) -> ClusterOve
     while True:
         found = handles.coordinators(name)
         if not found:
-            others = [f"cluster={other!r}" for other in handles.clusters()]
+            others = ", ".join(map(repr, handles.clusters()))
+            command = "rayqueue start" if name == "default" else f"rayqueue start --name {name}"
             raise ClusterNotRunning(
-                f"there is no rayqueue cluster {name!r} in this Ray cluster: "
-                + (f"say {' or '.join(others)}, or " if others else "")
-                + f"start it with rayqueue.start({'' if name == 'default' else repr(name)}) or `rayqueue start`"
+                f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
+                + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
+                + f"To start it, call rayqueue.start({'' if name == 'default' else repr(name)}) or run '{command}'. "
+                "To restore existing data, use the same data directory as before."
             )
         # Not all of the time at once: the active one may hang, and be replaced meanwhile.
         left = min(ASK_S, max(0.1, deadline - time.monotonic()))
@@ -95,6 +97,7 @@ def bring_up(
     if not _is_active(name):
         plans, nodes = _prepare(name, brokers, data_dir, config or BrokerConfig.parse(), log_level)
         fresh = plans[0].cluster_id == ""
+        log.info("%s in %s...", "Creating a new cluster" if fresh else "Loading the existing data", plans[0].data_dir)
         started = [handles.start_coordinator(options, nodes) for options in plans]
         created = started[0]
     first = created if created is not None else next(iter(handles.coordinators(name).values()), None)
@@ -107,13 +110,14 @@ def bring_up(
             _check_same(overview(name, START_TIMEOUT_S), name, data_dir, config)
             _tell_all(name, "want_brokers", brokers)
         is_led = True
+        log.info("Waiting for the brokers...")
         return _wait_ready(name, first)
     except BaseException as error:
         # A cluster with data is not taken down for these errors: one that needs longer (long logs, a busy machine)
         # would never be up again, nor would one with a single broker whose disk is full or broken.
         passes = isinstance(error, RequestTimeout) or (is_led and isinstance(error, RayQueueError))
         if passes and not fresh and not isinstance(error, ClusterNotRunning):
-            raise type(error)(f"{error}. The rest goes on starting: see `rayqueue status`") from error
+            raise type(error)(f"{error}. The other processes keep starting. See 'rayqueue status'.") from error
         if created is not None and created in handles.coordinators(name).values():
             take_down(name)
         raise
@@ -124,7 +128,7 @@ def _is_active(name: str) -> bool:
     try:
         return bool(overview(name, ACTIVE_TIMEOUT_S).metadata.cluster_id)
     except (ClusterNotRunning, BrokerNotAvailable, RequestTimeout) as error:
-        log.debug("nothing to join: %s", error)
+        log.debug("Found no active cluster to join: %s", error)
         return False
 
 
@@ -143,11 +147,12 @@ def _tell_all(name: str, method: str, *args: Any) -> None:
 
 def _check_same(running: ClusterOverview, name: str, data_dir: str | None, config: BrokerConfig | None) -> None:
     """What is asked for must be what runs: a setting that is passed over would be a lie."""
-    stop_first = f"shut it down first (rayqueue.shutdown({name!r})), or choose another name"
+    stop_first = "Shut it down first, or choose another cluster name."
     if data_dir is not None and _asked(data_dir) != running.options.asked_data_dir:
-        raise ConfigError(f"cluster {name!r} runs on {running.options.asked_data_dir}, not {data_dir}: {stop_first}")
+        current = running.options.asked_data_dir
+        raise ConfigError(f"Cluster {name!r} is already running in {current}, not {data_dir}. {stop_first}")
     if config is not None and (names := config.differing(running.options.config)):
-        raise ConfigError(f"cluster {name!r} runs with other settings ({', '.join(names)}): {stop_first}")
+        raise ConfigError(f"Cluster {name!r} is running with different settings ({', '.join(names)}). {stop_first}")
 
 
 def _asked(data_dir: str) -> str:
@@ -235,19 +240,19 @@ def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
             raise problems[0]
         if time.monotonic() > deadline:
             said = "; ".join(report.problem for report in there.values() if report.problem)
-            raise RequestTimeout(f"no coordinator is active after {START_TIMEOUT_S:g} s: {said or 'none answers'}")
+            raise RequestTimeout(f"No coordinator is active after {START_TIMEOUT_S:g} s: {said or 'no response'}")
         time.sleep(POLL_S)
 
 
 def _check_there(name: str, handle: Any | None) -> None:
     """Raises ClusterNotRunning when the coordinator is not there any more: it was taken down for good."""
     if handle is None or handle not in handles.coordinators(name).values():
-        raise ClusterNotRunning(f"cluster {name!r} was taken down while it was being started: start it again")
+        raise ClusterNotRunning(f"Cluster {name!r} was shut down while it was starting. Start it again.")
 
 
 def _check_report(report: ProcessReport, what: str, patience: float | None) -> float | None:
     """Raises what a process that is not running suffers from; gives the time until which it may wait for something."""
-    where = f"{what} does not start: {report.problem}"
+    where = f"Failed to start {what}: {report.problem}"
     if report.state == "failed":
         raise from_wire(report.error, where)
     if report.state != "waiting":
@@ -263,7 +268,7 @@ def _report(handle: Any) -> ProcessReport | None:
         report: ProcessReport = handles.ask(handle, "report", timeout_s=REPORT_TIMEOUT_S)
         return report
     except (BrokerNotAvailable, RequestTimeout) as error:
-        log.debug("an actor does not report: %s", error)
+        log.debug("Failed to get a report from an actor: %s", error)
         return None
 
 
@@ -289,7 +294,7 @@ def _wait_ready(name: str, coordinator: Any) -> ClusterOverview:
                 patience[what] = _check_report(report, what, patience.get(what))
         if time.monotonic() > deadline:
             listed = "; ".join(f"{what} {why}" for what, why in missing.items())
-            raise RequestTimeout(f"cluster {name!r} is not complete after {START_TIMEOUT_S:g} s: {listed}")
+            raise RequestTimeout(f"Cluster {name!r} is not ready after {START_TIMEOUT_S:g} s: {listed}")
         time.sleep(POLL_S)
 
 
@@ -329,7 +334,7 @@ def take_down(name: str) -> bool:
     _end(stopped)
     left = wait_gone(pids, GONE_TIMEOUT_S)
     if left:
-        raise StorageError(f"processes {', '.join(map(str, left))} of cluster {name!r} do not end: kill them")
+        raise StorageError(f"Processes {', '.join(map(str, left))} of cluster {name!r} did not exit. Kill them.")
     return True
 
 
@@ -355,7 +360,7 @@ def _try(call: Any, what: str) -> None:
     try:
         call()
     except (RayQueueError, ray.exceptions.RayError) as error:
-        log.warning("%s does not stop cleanly: %s", what, str(error).splitlines()[0])
+        log.warning("Failed to call %s: %s", what, str(error).splitlines()[0])
 
 
 def _processes(names: set[str]) -> dict[str, list[int]]:

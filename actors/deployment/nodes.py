@@ -94,7 +94,9 @@ def _look() -> Callable[[str], dict[str, Any]]:
             entries = []
         if "identity.json" in entries:
             above = os.path.dirname(found["data_dir"])
-            raise ValueError(f"it is one broker's or coordinator's, the cluster's data directory is {above}")
+            raise ValueError(
+                f"it belongs to a single broker or coordinator, and the cluster's data directory is {above}"
+            )
         for entry in entries:
             path = os.path.join(found["data_dir"], entry, "identity.json")
             kind, _, number = entry.rpartition("-")
@@ -141,9 +143,9 @@ def report_of(asked: Any, node_id: str, address: str, data_dir: str) -> NodeRepo
     try:
         return NodeReport(node_id, address, **ray.get(asked, timeout=PROBE_TIMEOUT_S))
     except ray.exceptions.RayTaskError as error:
-        raise StorageError(f"cannot use {data_dir} on {where}: {error.cause}; choose another data_dir") from error
+        raise StorageError(f"Cannot use the data directory {data_dir} on {where}: {error.cause}") from error
     except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"{where} does not answer: {str(error).splitlines()[0]}") from error
+        raise BrokerNotAvailable(f"No response from {where}: {str(error).splitlines()[0]}") from error
 
 
 def probe(nodes: dict[str, str], data_dir: str, python_path: str) -> list[NodeReport]:
@@ -157,11 +159,10 @@ def check_versions(reports: list[NodeReport]) -> None:
     for report in reports:
         mine = rayqueue.__version__
         if report.version != mine or report.detail:
-            has = f"has rayqueue {report.version}" if report.version else "has no rayqueue"
+            has = f"has rayqueue {report.version}" if report.version else "cannot import rayqueue"
             why = f" ({report.detail})" if report.detail else ""
             raise ConfigError(
-                f"node {report.address} ({report.node_id[:8]}) {has}, this process {mine}{why}: "
-                f"install rayqueue=={mine} there"
+                f"Node {report.address} ({report.node_id[:8]}) {has}{why}. Install rayqueue=={mine} on that node."
             )
 
 
@@ -179,7 +180,7 @@ def cluster_on_disk(reports: list[NodeReport], python_path: str = "") -> tuple[s
             for report in reports
             if report.clusters
         )
-        raise ClusterMismatch(f"the data directories hold several clusters ({where}): use another data_dir")
+        raise ClusterMismatch(f"The data directories belong to several clusters ({where}). Use another directory.")
     copies: dict[int, NodeReport] = {}
     for report in reports:
         for coordinator_id, directory_id in report.directories.items():
@@ -189,8 +190,8 @@ def cluster_on_disk(reports: list[NodeReport], python_path: str = "") -> tuple[s
     if ids and not copies:
         places = ", ".join(f"{report.address} {report.data_dir}" for report in reports if report.brokers)
         raise StorageError(
-            f"brokers of cluster {ids.pop()} lie in {places}, but none of the {len(reports)} nodes has its metadata "
-            "(coordinator-*/): start the nodes that have, or use another data_dir"
+            f"Found broker data of cluster {ids.pop()} in {places}, but none of the {len(reports)} nodes has its "
+            "metadata (coordinator-*/). Start the nodes that have the metadata, or use another data directory."
         )
     return (ids.pop() if ids else ""), copies
 
@@ -216,12 +217,12 @@ def _counted_on(reports: list[NodeReport], python_path: str) -> dict[int, NodeRe
             homes += [(copy, report) for copy in ray.get(reference, timeout=PROBE_TIMEOUT_S)]
         except ray.exceptions.RayError as error:
             where = f"{report.data_dir} on node {report.address} ({report.node_id[:8]})"
-            raise StorageError(f"the metadata in {where} cannot be read: {str(error).splitlines()[0]}") from error
+            raise StorageError(f"Cannot read the metadata in {where}: {str(error).splitlines()[0]}") from error
     chosen = choose(copy for copy, _ in homes)
     for copy, report in homes:
         if chosen[copy.me.coordinator_id] is not copy:
             log.warning(
-                "coordinator-%d in %s on node %s is not the cluster's any more",
+                "Ignored coordinator-%d in %s on node %s, which is no longer a member of the cluster",
                 copy.me.coordinator_id,
                 report.data_dir,
                 report.address,
@@ -281,7 +282,7 @@ def wait_gone(pids: dict[str, list[int]], patience_s: float) -> list[int]:
         try:
             left += ray.get(reference, timeout=2 * patience_s + PROBE_TIMEOUT_S)
         except ray.exceptions.RayError as error:
-            log.warning("cannot tell whether all processes have ended: %s", error)
+            log.warning("Failed to check whether all processes have exited: %s", error)
     return left
 
 

@@ -122,7 +122,7 @@ class RayPlacer:
                 log.debug("nothing to reconcile yet: %s", error)
             except Exception as error:
                 # Ray may be away for a while, a node may go while it is asked: the next round begins anew.
-                log.warning("brokers are not looked after: %s: %s", type(error).__name__, error)
+                log.warning("Failed to place the brokers: %s: %s", type(error).__name__, error)
             self._wake.wait(INTERVAL_S)
             self._wake.clear()
 
@@ -217,12 +217,13 @@ class RayPlacer:
         strangers = {other for other in report.brokers.values() if other != cluster_id}
         if strangers:
             raise ConfigError(
-                f"{report.data_dir} on node {report.address} holds cluster {', '.join(strangers)}, not {cluster_id}"
+                f"{report.data_dir} on node {report.address} belongs to cluster {', '.join(strangers)}, "
+                f"not {cluster_id}"
             )
         if self._coordinator.options.loopback and here not in (None, report.address):
             raise ConfigError(
-                f"node {report.address} cannot join: the cluster listens on loopback only, as it was started on one "
-                "machine; shut it down and start it again (or start it with listen.host)"
+                f"Node {report.address} cannot join, because the cluster was started on one machine and listens only "
+                "on the loopback interface. Shut the cluster down and start it again, or set listen.host."
             )
 
     def _coordinator_options(self, cluster_id: str, coordinator_id: int, node: NodeReport) -> CoordinatorOptions:

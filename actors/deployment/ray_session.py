@@ -38,6 +38,10 @@ _HEAD_FILE = "rayqueue-head.json"
 _connecting = threading.Lock()
 
 
+class _RayAuthenticationFailed(ClusterNotRunning):
+    """Ray is running, but this process does not have its authentication token."""
+
+
 class _Begun:
     """Whether this process began the Ray that it is connected to."""
 
@@ -59,7 +63,7 @@ def _check_reachable(address: str) -> None:
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
     except (OSError, ValueError) as error:
-        raise ConnectionError(f"nobody answers at {found}: {error}") from error
+        raise ConnectionError(f"Cannot connect to Ray at {found}: {error}") from error
 
 
 def attach() -> bool:
@@ -81,15 +85,16 @@ def _attach() -> bool:
             raise ConnectionError("RAY_ADDRESS=local asks for a Ray of its own")
         _connect(given or "auto")
     except ConnectionError as error:
-        if "InvalidAuthToken" in str(error.__cause__):
-            raise ClusterNotRunning(
-                f"the Ray at {given or 'auto'} asks for its authentication token, which this process does not send: "
-                "see Ray's documentation of token authentication (RAY_AUTH_MODE=token)"
-            ) from error
         where = f"at RAY_ADDRESS={given}" if given else "on this machine"
+        if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
+            raise _RayAuthenticationFailed(
+                f"Failed to authenticate with the Ray cluster {where}. Copy the token from its head node to "
+                "~/.ray/auth_token, and set RAY_AUTH_MODE to the same value as on the head node."
+            ) from error
         raise ClusterNotRunning(
-            f"there is no Ray {where}, so no rayqueue cluster: start one with rayqueue.start() or `rayqueue start`, "
-            "or give bootstrap_servers"
+            f"Ray is not running {where}, so there is no rayqueue cluster. Run 'rayqueue start' or call "
+            "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
+            "Ray, pass the bootstrap servers."
         ) from error
     return True
 
@@ -98,7 +103,9 @@ def try_attach() -> bool:
     """Connects to a Ray that runs, unless this process is connected; False when there is none."""
     try:
         attach()
-    except ClusterNotRunning:
+    except ClusterNotRunning as error:
+        if isinstance(error, _RayAuthenticationFailed):
+            log.warning("%s", error)
         return False
     return True
 
@@ -120,9 +127,12 @@ def _attach_or_begin(stay: bool) -> bool:
     try:
         _attach()
         return False
-    except ClusterNotRunning:
+    except ClusterNotRunning as error:
         if os.environ.get("RAY_ADDRESS", "local") != "local":
             raise
+        if isinstance(error, _RayAuthenticationFailed):
+            log.warning("%s A separate Ray instance is started instead.", error)
+    log.info("Starting a local Ray instance...")
     if stay:
         _begin_head()
         return True
@@ -179,8 +189,22 @@ def _head_file() -> Path | None:
     return Path(node.get_session_dir_path()) / _HEAD_FILE if node is not None else None
 
 
+def _ensure_auth_token() -> None:
+    """Create ~/.ray/auth_token if Ray requires a token and the user has none.
+
+    Ray 2.61 enables token authentication by default. `ray.init()` creates the token for a new local instance, but
+    `ray start` does not. An existing token and the user's RAY_AUTH_* variables are left unchanged.
+    """
+    try:
+        from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
+    except ImportError:
+        return  # This version of Ray has no token authentication.
+    ensure_token_if_auth_enabled(create_token_if_missing=True)
+
+
 def _begin_head() -> None:
     """Runs `ray start --head --block` in a session of its own; it ends all that it started when it is told to end."""
+    _ensure_auth_token()
     port, client_port = _free_ports(2)
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
     command += [f"--ray-client-server-port={client_port}", "--include-dashboard=false", "--disable-usage-stats"]
@@ -207,7 +231,7 @@ def _begin_head() -> None:
     threading.Thread(target=listen, name="ray-head-output", daemon=True).start()
     try:
         if not up.wait(HEAD_START_TIMEOUT_S) or head.poll() is not None:
-            raise RayQueueError("Ray does not start: " + " / ".join(line for line in said[-5:] if line))
+            raise RayQueueError("Failed to start Ray: " + " / ".join(line for line in said[-5:] if line))
         # RAY_ADDRESS=local would begin yet another one.
         with _without_ray_address():
             # "auto" is the Ray started last, and the only address for which Ray sees to its own authentication.
@@ -216,7 +240,7 @@ def _begin_head() -> None:
         if not found.endswith(f":{port}"):
             ray.shutdown()
             raise RayQueueError(
-                f"another Ray was started at {found} at the same moment: set RAY_ADDRESS to one of them"
+                f"Another Ray instance was started at {found} at the same time. Set RAY_ADDRESS={found} to use it."
             )
         path = _head_file()
         if path is not None:
@@ -242,7 +266,7 @@ def _forget(path: Path, address: str) -> None:
         if path.read_text().strip() == address:
             path.unlink()
     except OSError as error:
-        log.debug("nothing to forget: %s", error)
+        log.debug("Failed to remove Ray's address file: %s", error)
 
 
 def _free_ports(count: int) -> list[int]:
@@ -273,4 +297,4 @@ def _end_head(pid: int) -> None:
             except ProcessLookupError:
                 return
         time.sleep(0.05)
-    log.warning("the Ray that was begun for this cluster (process %d) does not end", pid)
+    log.warning("Failed to stop the local Ray instance (process %d)", pid)

@@ -42,10 +42,10 @@ def restart_in_order(name: str, broker_ids: Iterable[int] | None, timeout_s: flo
     chosen = known if broker_ids is None else list(dict.fromkeys(broker_ids))
     strangers = [broker_id for broker_id in chosen if broker_id not in known]
     if strangers:
-        raise ConfigError(f"there is no broker {strangers[0]}; there are {', '.join(map(str, known))}")
+        raise ConfigError(f"Broker {strangers[0]} does not exist. The brokers are {', '.join(map(str, known))}.")
     for broker_id in chosen:
         before = {broker.broker_id: broker.incarnation for broker in wait_in_sync(name, timeout_s).brokers}
-        log.info("broker %d is restarted", broker_id)
+        log.info("Restarting broker %d...", broker_id)
         _stop_broker(name, broker_id)
         wait_in_sync(name, timeout_s, broker_id, before[broker_id])
     if broker_ids is None:
@@ -61,7 +61,7 @@ def _restart_coordinators(name: str, timeout_s: float) -> None:
         if handle is None:
             continue
         before = _incarnation(handle)
-        log.info("%s is restarted", one)
+        log.info("Restarting %s...", one)
         try:
             _stop(handle, one)
         finally:  # also after Ctrl-C, or it would stay stopped
@@ -69,7 +69,7 @@ def _restart_coordinators(name: str, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         while _incarnation(handle) in ("", before):
             if time.monotonic() > deadline:
-                raise RequestTimeout(f"{one} has not been started again after {timeout_s:g} s")
+                raise RequestTimeout(f"{one} did not restart within {timeout_s:g} s.")
             time.sleep(POLL_S)
         wait_in_sync(name, timeout_s)
 
@@ -99,10 +99,12 @@ def _stop_broker(name: str, broker_id: int) -> None:
     # Those that stand by first: they would take over from the others.
     replicas = sorted((handle for one in mine if (handle := handles.find(one)) is not None), key=_serves)
     if broker is None:
-        raise BrokerNotAvailable(f"broker {broker_id} does not run: `rayqueue status` says more")
+        raise BrokerNotAvailable(f"Broker {broker_id} is not running. Run 'rayqueue status' for details.")
     left = handles.ask(broker, "leave", timeout_s=2 * LEAVE_TIMEOUT_S)
     if left:
-        log.warning("%d partitions have no leader until broker %d is back: nobody else is in sync", left, broker_id)
+        log.warning(
+            "%d partitions have no other in-sync replica and are offline until broker %d restarts", left, broker_id
+        )
     # First the broker: it would start its replica actors again. Its name stays taken until they have ended, so that
     # its successor does not meet them.
     present = [broker, *replicas]
@@ -118,7 +120,7 @@ def _stop(handle: Any, who: str) -> None:
     try:
         handles.ask(handle, "stop", timeout_s=STOP_TIMEOUT_S)
     except RayQueueError as error:
-        log.warning("%s does not stop cleanly: %s", who, str(error).splitlines()[0])
+        log.warning("Failed to stop %s cleanly: %s", who, str(error).splitlines()[0])
 
 
 def wait_in_sync(name: str, timeout_s: float, broker_id: int = -1, but: str = "") -> ClusterOverview:
@@ -139,15 +141,15 @@ def wait_in_sync(name: str, timeout_s: float, broker_id: int = -1, but: str = ""
         if not missing:
             return seen
         if time.monotonic() > deadline:
-            raise RequestTimeout(f"cluster {name!r} is not in sync after {timeout_s:g} s: {missing}")
+            raise RequestTimeout(f"Cluster {name!r} is not in sync after {timeout_s:g} s: {missing}")
         time.sleep(POLL_S)
 
 
 def _missing(seen: ClusterOverview, broker_id: int, but: str) -> str:
     """What is not there yet, "" when all is."""
     if any(broker.broker_id == broker_id and broker.incarnation == but for broker in seen.brokers):
-        return f"broker {broker_id} has not been started again"
-    away = [f"broker {b.broker_id} does not live" for b in seen.metadata.brokers if not b.alive]
+        return f"broker {broker_id} has not restarted yet"
+    away = [f"broker {b.broker_id} is down" for b in seen.metadata.brokers if not b.alive]
     processes = [f"{what} {why}" for what, why in seen.missing.items()]
     # With one away already, none of the others could be stopped without taking the majority along.
     quiet = seen.quorum.silent_voters(SILENT_MS)

@@ -29,8 +29,8 @@ from rayqueue.client.admin.cluster_status import (
     PartitionStatus,
     ProcessStatus,
     TopicStatus,
+    partition_problems,
     process_problems,
-    summary,
 )
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.quorum_tending import SILENT_MS
@@ -54,10 +54,10 @@ def survey(name: str) -> ClusterStatus:
     try:
         seen = overview(name, OVERVIEW_TIMEOUT_S)
     except (BrokerNotAvailable, RequestTimeout) as error:
-        problems.append(f"the coordinator does not answer, so topics are not known: {error}")
+        problems.append(f"The coordinator is not responding, so the topics are unknown: {error}")
     names = handles.actor_names(name)
     if not names:
-        raise ClusterNotRunning(f"there is no rayqueue cluster {name!r} any more: it has just been shut down")
+        raise ClusterNotRunning(f"Cluster {name!r} has just been shut down.")
     if seen is not None:
         names = sorted({*names, *_expected(seen)})
     reports = _reports(names)
@@ -85,7 +85,7 @@ def survey(name: str) -> ClusterStatus:
         problems=problems,
         voters=sorted(voter.coordinator_id for voter in seen.quorum.membership.voters),
     )
-    problems += summary(status)
+    problems += partition_problems(status)
     return status
 
 
@@ -151,7 +151,7 @@ def _reports(names: list[str]) -> dict[str, ProcessReport]:
         try:
             reports[name] = ray.get(reference, timeout=max(0.01, deadline - time.monotonic()))
         except ray.exceptions.RayError as error:
-            log.debug("%s does not answer: %s", name, error)
+            log.debug("Failed to get a report from %s: %s", name, error)
     return reports
 
 
@@ -165,7 +165,7 @@ def _process(actor: str, report: ProcessReport | None, spare: bool, new: bool) -
         role = "broker" if place < 0 else "standby" if stands_by else "replica"
         role = "coordinator" if is_coordinator(actor) else "groups" if is_group_coordinator(actor) else role
         slot = -1 if stands_by else place
-        state, problem = ("starting", "") if new else ("gone", "it does not answer")
+        state, problem = ("starting", "") if new else ("gone", "the process is not responding")
         return ProcessStatus(role, broker_id, slot, state, problem, "", 0, "", "", "", coordinator_id=coordinator_id)
     waits = stands_by and report.state == "waiting"  # for a slot: that is what it is there for
     endpoint = format_address(report.host, report.port) if report.port else ""

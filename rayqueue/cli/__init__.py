@@ -1,1 +1,1 @@
-"""The `rayqueue` command. Modules here import Ray, pyarrow and rich only where a command needs them."""
+"""The `rayqueue` command-line interface. Modules import Ray, pyarrow and rich lazily to keep startup fast."""

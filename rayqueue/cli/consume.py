@@ -1,290 +1,413 @@
-"""`rayqueue topic consume`: records of one or more topics, to a terminal, a pipe or a file."""
+"""The `rayqueue topic consume` command and the writers for its output."""
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, examples
-from rayqueue.cli.positions import Start, parse_start
-from rayqueue.cli.progress import progress_bar
-from rayqueue.cli.record_format import FIELDS, Render, compile_format, render_json
-from rayqueue.errors import UnknownTopicOrPartition
+from rayqueue.cli.offsets import Position, parse_position
+from rayqueue.cli.options import Connection, connection_options, parsed_by
+from rayqueue.client.interrupts import Uninterrupted
+from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.types import TopicPartition
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from rayqueue.cli.record_sinks import KeyColumn, Sink
+    from rayqueue.cli.formatting import Formatter
     from rayqueue.consumer import Consumer
-    from rayqueue.types import TopicPartition
 
-# Records taken from the consumer at once: enough to be fast, few enough that output starts soon.
-POLL_RECORDS = 10_000
+MAX_BATCH_RECORDS = 10_000
 
-_FORMATS = ", ".join(f"%{letter} {what}" for letter, what in FIELDS.items())
+_FORMAT_BY_SUFFIX = {".parquet": "parquet", ".json": "json", ".jsonl": "json", ".ndjson": "json"}
 
 
-class _StartType(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3
-    name = "where"
+def parse_format(template: str) -> Formatter:
+    """Compile the value of a `--format` option. The import is delayed because it loads pyarrow."""
+    from rayqueue.cli.formatting import compile_format
 
-    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> Start:
-        return value if isinstance(value, Start) else parse_start(value)
-
-
-class _FormatType(click.ParamType):  # type: ignore[type-arg]
-    name = "format"
-
-    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> Render:
-        return compile_format(value) if isinstance(value, str) else value
+    return compile_format(template)
 
 
-@click.command(
-    epilog=examples(
-        "rayqueue topic consume clicks                          new records, until Ctrl-C",
-        "rayqueue topic consume clicks -o start -e              all there is now, then exit",
-        "rayqueue topic consume clicks -o -10 -e -f '%p %o %T %k %v\\n'",
-        "rayqueue topic consume clicks -o @2026-01-31T12:00 -n 5 --output json | jq .value",
-        "rayqueue topic consume flights -o start -e --output parquet flights.parquet",
-        "rayqueue topic consume clicks --group stats -o start    as one of a group, going on where it was",
-    )
-    + f"\n\n\b\nFormat: {_FORMATS},\n  %% a percent sign; \\n \\t \\r \\0 \\\\ \\xNN."
-)
-@click.argument("topics", metavar="TOPIC[,TOPIC...]")
-@click.argument("file", required=False, type=click.Path(dir_okay=False, writable=True))
+@click.command()
+@click.argument("topics", nargs=-1, required=True, metavar="TOPIC...")
 @click.option(
     "-o",
     "--offset",
-    "start",
-    type=_StartType(),
-    default="end",
+    "position",
+    default="start",
     show_default=True,
-    help="Where to begin in every partition: start, end, an offset, -N for the last N, @TIME (2026-01-31, "
-    "2026-01-31T12:00, local unless it ends in Z or +02:00, or ms since 1970).",
+    metavar="POSITION",
+    callback=parsed_by(parse_position),
+    help="Where to start in each partition: start, end, an offset (42), a number of records before the end (-10), a "
+    "time ago (@-1h), an ISO 8601 time (@2026-01-31T12:00, local unless it has a zone), or Unix milliseconds "
+    "(@1769860800000). With --group, only start and end are allowed, and they apply to partitions without a "
+    "committed offset.",
 )
-@click.option("-n", "--count", type=click.IntRange(min=0), help="End after so many records.")
-@click.option("-e", "--exit-at-end", is_flag=True, help="End at what is the end of every partition now.")
+@click.option(
+    "-n", "--count", type=click.IntRange(min=0), metavar="N", help="Exit after this many records. Default: no limit."
+)
+@click.option(
+    "-e", "--exit-at-end", is_flag=True, help="Exit at the current end of the topics instead of waiting for records."
+)
 @click.option(
     "-p",
     "--partition",
     "partitions",
     type=click.IntRange(min=0),
     multiple=True,
-    help="Only this partition; may be repeated.",
+    metavar="N",
+    help="Read only this partition. Can be repeated. Default: all partitions.",
 )
 @click.option(
-    "-G",
+    "-g",
     "--group",
-    metavar="NAME",
-    help="As a member of this consumer group: its share of the partitions, from what the group has committed; -o start "
-    "or end is for partitions where that is nothing. What was printed is committed. Lines are appended to FILE; a "
-    "Parquet FILE must be new.",
+    metavar="GROUP",
+    help="Join this consumer group, resume from its committed offsets, and commit the records that were written. "
+    "Default: no group.",
 )
-@click.option("-f", "--format", "render", type=_FormatType(), help=r"How to print a record; else '%v\n'.")
 @click.option(
-    "--output", "kind", type=click.Choice(["text", "json", "parquet"]), help="Else by FILE's name, else text."
+    "-f",
+    "--format",
+    "formatter",
+    metavar="TEMPLATE",
+    callback=parsed_by(parse_format),
+    help="Template for each record in text output. Fields: %t topic, %p partition, %o offset, %T timestamp in "
+    "milliseconds, %k key, %v value, %h headers, %K and %V key and value size in bytes, %% a percent sign. "
+    r"Escapes: \n, \t, \r, \0, \\, \xNN. Default: '%v\n'.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Same as --output json.")
+@click.option("--json", "as_json", is_flag=True, help="Print each record with its metadata as one line of JSON.")
+@click.option(
+    "--output-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="PATH",
+    help="Write to this file. An existing file is an error unless you pass --force or --append. Default: standard "
+    "output.",
+)
+@click.option(
+    "--output-format",
+    type=click.Choice(["text", "json", "parquet"]),
+    help="Format of the output. Default: parquet for a .parquet file, json for a .json, .jsonl or .ndjson file, and "
+    "text otherwise.",
+)
+@click.option("--force", is_flag=True, help="Overwrite the output file if it exists.")
+@click.option("--append", is_flag=True, help="Append to the output file if it exists. Not available for Parquet.")
 @connection_options
 def consume(
-    topics: str,
-    file: str | None,
-    start: Start,
+    topics: tuple[str, ...],
+    position: Position,
     count: int | None,
     exit_at_end: bool,
     partitions: tuple[int, ...],
     group: str | None,
-    render: Render | None,
-    kind: str | None,
+    formatter: Formatter | None,
     as_json: bool,
+    output_file: Path | None,
+    output_format: str | None,
+    force: bool,
+    append: bool,
     connection: Connection,
 ) -> None:
-    """Prints records of TOPIC, or writes them to FILE. Several topics stand between commas."""
-    kind = _kind(kind, as_json, file, render)
-    names = [name for name in topics.split(",") if name]
-    if not names:
-        raise click.UsageError("give a topic")
-    parquet_file = file if kind == "parquet" else None
-    if group is not None:
-        _check_group_use(partitions, start, parquet_file)
-    settings = client_keywords(connection)
+    """Print the records of one or more topics.
 
-    from rayqueue.cli.topic_facts import KeyColumns
+    The command reads from the start of each topic and then waits for new records until you press Ctrl-C. It prints the
+    value of each record on its own line. The value of a typed topic is a JSON object of its columns.
+
+    Examples:
+
+    \b
+        rayqueue topic consume clicks -e
+        rayqueue topic consume clicks orders -o end -f '%t %p %o %k %v\\n'
+        rayqueue topic consume clicks -o @-1h -n 5 --json
+        rayqueue topic consume clicks -g stats
+        rayqueue topic consume flights -e --output-file flights.parquet
+    """
+    if output_file == Path("-"):
+        output_file = None
+    output_format = _choose_format(output_format, as_json, output_file, formatter)
+    mode = _choose_file_mode(output_file, output_format, force, append)
+    if group is not None and partitions:
+        raise click.UsageError("--partition cannot be used with --group, because the group assigns the partitions.")
+    if group is not None and position.kind not in ("start", "end"):
+        raise click.UsageError(
+            "With --group, --offset must be start or end. Use 'rayqueue group seek' to move a group."
+        )
+    settings = connection.settings()
+
+    from rayqueue.cli.formatting import compile_format, format_json
+    from rayqueue.client.cluster_client import ClusterClient
+    from rayqueue.config.clients import AdminConfig
     from rayqueue.consumer import Consumer
 
-    key_columns = KeyColumns(connection)
-    sink = _sink(kind, file, render or compile_format("%v\\n"), key_columns, append=group is not None)
-    written = 0
-    try:
-        with Consumer(**settings, auto_offset_reset=start.reset, **_of_group(group, parquet_file)) as consumer:
-            there = join(consumer, names) if group is not None else begin(consumer, names, partitions, start)
-            bar = progress_bar("consuming", _total(there, count, exit_at_end), wanted=file is not None)
-            writing = _committed_whole(sink, consumer) if group and parquet_file else nullcontext(sink.write)
-            with writing as write, bar as advance:
-                for table in tables(consumer, count, exit_at_end):
-                    write(table)
-                    written += table.num_rows
-                    advance(table.num_rows)
-            sink.finish()
-            if group is not None and file is not None and parquet_file is None:
-                consumer.commit()
-    except (KeyboardInterrupt, SystemExit):
-        sink.finish()
-        raise
-    except BaseException:
-        sink.abandon()
-        raise
-    finally:
-        key_columns.close()
-    if file is not None:
-        output.say(
-            f"{output.count_text(written, 'record')} in {file}" if written else f"no records, {file} not written"
-        )
+    consumer_settings = {
+        **settings,
+        "client.id": "rayqueue-cli",
+        "auto.offset.reset": {"start": "earliest", "end": "latest"}.get(position.kind, "none"),
+    }
+    # Lines are committed as they are written. A Parquet file is unreadable until it is closed, so it is committed then.
+    commit_on_close = group is not None and output_format == "parquet"
+    if group is not None:
+        consumer_settings |= {"group.id": group, "enable.auto.commit": not commit_on_close}
+
+    with ExitStack() as stack:
+        consumer = stack.enter_context(Consumer(consumer_settings))
+        consumer.subscribe(list(dict.fromkeys(topics)))
+        available = None if group is not None else _seek(consumer, partitions, position)
+
+        # The file is opened only now, so that a mistyped topic does not create or truncate it.
+        writer: LineWriter | ParquetWriter
+        if output_format == "parquet":
+            writer = ParquetWriter(output_file, overwrite=force)
+        else:
+            client = stack.enter_context(closing(ClusterClient(AdminConfig.parse(settings))))
+            formatter = format_json if output_format == "json" else formatter or compile_format(r"%v\n")
+            writer = LineWriter(output_file, mode, formatter, lambda topic: client.topic(topic).key_column)
+
+        if available == 0 and not exit_at_end and count != 0 and sys.stderr.isatty():
+            output.info("Waiting for records. Press Ctrl-C to exit.")
+        limits = [limit for limit in (count, available if exit_at_end else None) if limit is not None]
+        with output.progress_bar("Consuming", min(limits, default=None), enabled=output_file is not None) as advance:
+            written = _copy(consumer, _read(consumer, count, exit_at_end), writer, advance, commit_on_close)
+        if group is not None and written:
+            consumer.commit()  # Unlike the commit on close, this one reports a failure.
+    if output_file is not None and (written or output_format != "parquet"):
+        output.info(f"Wrote {output.count_text(written, 'record')} to {output_file}.")
+    elif output_file is not None:
+        output.info(f"There were no records, so {output_file} was not written.")
 
 
-@contextmanager
-def _committed_whole(sink: Sink, consumer: Consumer) -> Iterator[Callable[[pa.Table], None]]:
-    """Gives what writes a table. At the end, also by Ctrl-C, the file is finished and its records are committed."""
-    from rayqueue.client.interrupts import Uninterrupted
-    from rayqueue.types import TopicPartition
-
-    ends: dict[TopicPartition, int] = {}
-
-    def write(table: pa.Table) -> None:
-        places = table.select(["topic", "partition", "offset"]).unify_dictionaries()
-        last = places.group_by(["topic", "partition"]).aggregate([("offset", "max")]).to_pylist()
-        with Uninterrupted():
-            sink.write(table)
-            ends.update({TopicPartition(row["topic"], row["partition"]): row["offset_max"] + 1 for row in last})
-
-    try:
-        yield write
-        with Uninterrupted():
-            sink.finish()
-        consumer.commit()
-    except (KeyboardInterrupt, SystemExit):
-        with Uninterrupted():
-            sink.finish()
-        # Not the consumer's positions: it may have handed out a table that was not written any more.
-        if owned := {tp: ends[tp] for tp in consumer.assignment() if tp in ends}:
-            consumer.commit(offsets=owned)
-        raise
-
-
-def _of_group(group: str | None, parquet_file: str | None) -> dict[str, Any]:
-    """Settings of a member. Lines are committed as they go out, a Parquet file when it is whole."""
-    return {} if group is None else {"group_id": group, "enable_auto_commit": parquet_file is None}
-
-
-def client_keywords(connection: Connection) -> dict[str, Any]:
-    """The connection's settings as keywords of a Consumer."""
-    return {name.replace(".", "_"): value for name, value in connection.settings().items()}
-
-
-def _kind(kind: str | None, as_json: bool, file: str | None, render: Render | None) -> str:
-    if as_json and kind not in (None, "json"):
-        raise click.UsageError(f"--json and --output {kind} contradict each other")
-    suffix = Path(file).suffix.lower() if file else ""
-    chosen = (
-        "json" if as_json else kind or {".parquet": "parquet", ".json": "json", ".jsonl": "json"}.get(suffix, "text")
-    )
-    if render is not None and chosen != "text":
-        raise click.UsageError(f"--format is for text, not for {chosen}: leave one of the two out")
-    if chosen == "parquet" and file is None and output.stdout().isatty():
-        raise click.UsageError("Parquet is not for a terminal: give a FILE")
+def _choose_format(requested: str | None, as_json: bool, path: Path | None, formatter: Formatter | None) -> str:
+    if as_json and requested not in (None, "json"):
+        raise click.UsageError(f"--json cannot be used with --output-format {requested}.")
+    chosen = "json" if as_json else requested or _FORMAT_BY_SUFFIX.get(path.suffix.lower() if path else "", "text")
+    if formatter is not None and chosen != "text":
+        raise click.UsageError(f"--format applies only to text output, but the output format is {chosen}.")
+    if chosen == "parquet" and path is None and output.stdout().isatty():
+        raise click.UsageError("Cannot write Parquet to a terminal. Pass --output-file.")
     return chosen
 
 
-def _sink(kind: str, file: str | None, render: Render, key_column: KeyColumn, *, append: bool) -> Sink:
-    from rayqueue.cli.record_sinks import LineSink, ParquetSink, ends_within_a_line
-
-    if kind == "parquet":
-        return ParquetSink(Path(file)) if file else ParquetSink(None, output.binary_stdout())
-    chosen = render_json if kind == "json" else render
-    if file:
-        if append and ends_within_a_line(Path(file), chosen):
-            raise click.UsageError(f"{file} ends within a line: remove or end that line, or give a new FILE")
-        return LineSink(Path(file), chosen, key_column, append=append)
-    return LineSink(output.binary_stdout(), chosen, key_column)
-
-
-def _check_group_use(partitions: tuple[int, ...], start: Start, parquet_file: str | None) -> None:
-    if parquet_file is not None and Path(parquet_file).is_file() and Path(parquet_file).stat().st_size:
-        raise click.UsageError(
-            f"{parquet_file} exists, and a group does not read again what it has committed: give a new FILE"
-        )
-    if partitions:
-        raise click.UsageError("--group shares the partitions among its members: leave out --partition")
-    if start.kind not in ("start", "end"):
-        raise click.UsageError("with --group, -o is start or end; `rayqueue group seek` moves what is committed")
+def _choose_file_mode(path: Path | None, output_format: str, force: bool, append: bool) -> str:
+    """Return the mode in which to open the output file."""
+    if force and append:
+        raise click.UsageError("--force cannot be used with --append.")
+    if path is None and (force or append):
+        raise click.UsageError("--force and --append require --output-file.")
+    if append and output_format == "parquet":
+        raise click.UsageError("Cannot append to a Parquet file. Write a new file instead.")
+    if append or path is None or _is_stream(path):
+        return "ab"
+    if path.exists() and not force:
+        alternative = "" if output_format == "parquet" else ", or --append to add to it"
+        raise click.UsageError(f"{path} already exists. Pass --force to overwrite it{alternative}.")
+    if not path.parent.is_dir():
+        raise click.UsageError(f"The directory {path.parent} does not exist.")
+    return "wb" if force else "xb"
 
 
-def join(consumer: Consumer, topics: list[str]) -> dict[TopicPartition, tuple[int, int]]:
-    """Subscribes as a member of the consumer's group; what it will get is not known yet."""
-    consumer.subscribe(topics)
-    return {}
+def _is_stream(path: Path) -> bool:
+    """Return whether the path is a device or a named pipe, which has no contents to overwrite."""
+    return path.exists() and not path.is_file()
 
 
-def begin(
-    consumer: Consumer, topics: list[str], partitions: tuple[int, ...], start: Start
-) -> dict[TopicPartition, tuple[int, int]]:
-    """Sets the consumer to begin at `start` in every partition (or those given) of the topics.
+def client_keywords(connection: Connection) -> dict[str, Any]:
+    """Return the connection settings as keyword arguments for a client."""
+    return {name.replace(".", "_"): value for name, value in connection.settings().items()}
 
-    Reading whole topics from their start or end, the consumer stays subscribed and finds partitions added later.
 
-    Returns:
-        First offset to read and present end, by partition.
+def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -> int:
+    """Move a subscribed consumer to the position, and return the number of records from there to the current end.
+
+    A consumer that reads whole topics from the start or the end stays subscribed, so it also finds new partitions.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic or partition.
-        OffsetOutOfRange: no partition has such an offset.
+        UnknownTopicOrPartition: A topic lacks one of the requested partitions.
+        OffsetOutOfRange: No partition has the requested offset.
     """
-    from rayqueue.types import TopicPartition
-
-    consumer.subscribe(topics)
-    there = consumer.assignment()
-    wanted = [tp for tp in there if tp.partition in partitions] if partitions else there
-    for name in topics if partitions else ():
-        for number in sorted(set(partitions)):
-            if TopicPartition(name, number) not in wanted:
-                count = sum(tp.topic == name for tp in there)
-                raise UnknownTopicOrPartition(f"topic {name!r} has partitions 0 to {count - 1}, not {number}")
-    marks = {tp: consumer.get_watermark_offsets(tp) for tp in wanted}
-    named = {f"{tp.topic}-{tp.partition}": marks[tp] for tp in wanted}
-    places = start.offsets(named, lambda text: output.say(f"warning: {text}"))
-    starts = {tp: places[f"{tp.topic}-{tp.partition}"] for tp in wanted}
-    if start.kind == "time":
-        for tp, found in consumer.offsets_for_times(dict.fromkeys(wanted, start.number)).items():
-            if found is not None:
-                starts[tp] = found.offset
-    if partitions or start.kind not in ("start", "end"):
-        consumer.assign([TopicPartition(tp.topic, tp.partition, offset) for tp, offset in starts.items()])
-    return {tp: (starts[tp], marks[tp].high) for tp in wanted}
+    selected = consumer.assignment()
+    if partitions:
+        for topic in {tp.topic for tp in selected}:
+            last = max(tp.partition for tp in selected if tp.topic == topic)
+            if max(partitions) > last:
+                raise UnknownTopicOrPartition(
+                    f"Topic {topic!r} has no partition {max(partitions)}. Its partitions are 0 to {last}."
+                )
+        selected = [tp for tp in selected if tp.partition in partitions]
+    watermarks = {tp: consumer.get_watermark_offsets(tp) for tp in selected}
+    offsets = position.resolve(watermarks)
+    if position.kind == "time":
+        matches = consumer.offsets_for_times(dict.fromkeys(selected, position.value))
+        offsets |= {tp: match.offset for tp, match in matches.items() if match is not None}
+    if partitions or position.kind not in ("start", "end"):
+        consumer.assign([TopicPartition(tp.topic, tp.partition, offset) for tp, offset in offsets.items()])
+    return sum(max(0, watermarks[tp].high - offsets[tp]) for tp in selected)
 
 
-def tables(consumer: Consumer, count: int | None, exit_at_end: bool) -> Iterator[pa.Table]:
-    """Tables as they come: for ever, up to `count` records, or up to the end as of now."""
-    if count == 0:
-        return
+def _read(consumer: Consumer, count: int | None, exit_at_end: bool) -> Iterator[pa.Table]:
+    """Yield tables of records until `count` records are read or, with `exit_at_end`, until the end is reached."""
     stop_at: Any = "latest" if exit_at_end else None
     if count is None:
-        yield from consumer.iter_batches(max_records=POLL_RECORDS, stop_at=stop_at)
+        yield from consumer.iter_batches(max_records=MAX_BATCH_RECORDS, stop_at=stop_at)
         return
-    left = count
-    while left > 0:  # never more than are wanted: a member of a group commits all that it was handed
-        table = next(consumer.iter_batches(max_records=min(POLL_RECORDS, left), stop_at=stop_at), None)
+    while count > 0:
+        # A group member commits every record that it receives, so it must not receive more than it writes.
+        table = next(consumer.iter_batches(max_records=min(MAX_BATCH_RECORDS, count), stop_at=stop_at), None)
         if table is None:
             return
         yield table
-        left -= table.num_rows
+        count -= table.num_rows
 
 
-def _total(there: dict[TopicPartition, tuple[int, int]], count: int | None, exit_at_end: bool) -> int | None:
-    if not exit_at_end:
-        return count
-    records = sum(max(0, end - start) for start, end in there.values())
-    return records if count is None else min(count, records)
+def _copy(
+    consumer: Consumer,
+    tables: Iterator[pa.Table],
+    writer: LineWriter | ParquetWriter,
+    advance: Callable[[int], None],
+    commit_on_interrupt: bool,
+) -> int:
+    """Write all tables, close the writer, and return the number of records.
+
+    After Ctrl-C or SIGTERM the output is closed normally. With `commit_on_interrupt`, the records that it contains are
+    then committed. The consumer's own positions can be one table further, so they are not used.
+    """
+    written = 0
+    next_offsets: dict[TopicPartition, int] = {}
+    try:
+        for table in tables:
+            if commit_on_interrupt:
+                with Uninterrupted():
+                    writer.write(table)
+                    next_offsets |= _next_offsets(table)
+            else:
+                writer.write(table)
+            written += table.num_rows
+            advance(table.num_rows)
+        with Uninterrupted():
+            writer.close()
+    except (KeyboardInterrupt, SystemExit):
+        with Uninterrupted():
+            writer.close()
+        if next_offsets and (owned := {tp: next_offsets[tp] for tp in consumer.assignment() if tp in next_offsets}):
+            consumer.commit(offsets=owned)
+        raise
+    except BaseException:
+        writer.abort()
+        raise
+    return written
+
+
+def _next_offsets(table: pa.Table) -> dict[TopicPartition, int]:
+    """Return the offset after the last record of each partition in the table."""
+    positions = table.select(["topic", "partition", "offset"]).unify_dictionaries()
+    last = positions.group_by(["topic", "partition"]).aggregate([("offset", "max")]).to_pylist()
+    return {TopicPartition(row["topic"], row["partition"]): row["offset_max"] + 1 for row in last}
+
+
+class LineWriter:
+    """Writes formatted records to a file or to standard output."""
+
+    def __init__(self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str]) -> None:
+        """Open the output.
+
+        Args:
+            path: The file, or `None` for standard output.
+            mode: The mode in which to open the file.
+            formatter: Formats one record.
+            key_column: Returns the key column of a typed topic.
+        """
+        self._formatter = formatter
+        self._key_column = key_column
+        if path is not None and mode == "ab":
+            self._check_last_line(path)
+        self._file = None if path is None else path.open(mode, buffering=0)
+
+    def _check_last_line(self, path: Path) -> None:
+        from rayqueue.cli.formatting import Record
+
+        writes_lines = self._formatter(Record("", 0, 0, 0, None, None, None)).endswith(b"\n")
+        if writes_lines and path.is_file() and path.stat().st_size:
+            with path.open("rb") as file:
+                file.seek(-1, os.SEEK_END)
+                if file.read(1) != b"\n":
+                    raise click.UsageError(f"The last line of {path} is incomplete. Remove it before you append.")
+
+    def write(self, table: pa.Table) -> None:
+        """Write the records of a table and flush them."""
+        from rayqueue.cli.formatting import table_records
+
+        data = b"".join(map(self._formatter, table_records(table, self._key_column)))
+        if self._file is None:
+            output.binary_stdout().write(data)
+            output.binary_stdout().flush()
+            return
+        descriptor = self._file.fileno()
+        size, done = os.fstat(descriptor).st_size, 0
+        try:
+            while done < len(data):
+                done += os.write(descriptor, memoryview(data)[done:])
+        except OSError:
+            # These records are not committed, so the next run writes them again. Remove the part that was written,
+            # unless the output is a pipe or another process has appended to it.
+            if done and os.fstat(descriptor).st_size == size + done:
+                os.ftruncate(descriptor, size)
+            raise
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._file is not None:
+            self._file.close()
+
+    def abort(self) -> None:
+        """Close the file after a failure. The records that were written remain."""
+        self.close()
+
+
+class ParquetWriter:
+    """Writes records as Parquet. A file is written under a temporary name and renamed when it is complete."""
+
+    def __init__(self, path: Path | None, overwrite: bool) -> None:
+        """Prepare to write to `path`, or to standard output if it is `None`. Nothing is written without records."""
+        self._path = path
+        self._overwrite = overwrite
+        self._writer: Any = None
+        self._temporary: Path | None = None
+        if path is not None and not _is_stream(path):
+            self._temporary = path.with_name(f"{path.name}.{os.getpid()}.partial")
+
+    def write(self, table: pa.Table) -> None:
+        """Write the records of a table."""
+        import pyarrow.parquet as pq
+
+        if self._writer is None:
+            target: IO[bytes] | Path = self._temporary or self._path or output.binary_stdout()
+            self._writer = pq.ParquetWriter(target, table.schema)
+        if not table.schema.equals(self._writer.schema):
+            raise SchemaMismatch("The topics have different columns. Write a separate Parquet file for each topic.")
+        self._writer.write_table(table)
+
+    def close(self) -> None:
+        """Complete the file and move it to its final name."""
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None
+            if self._path is not None and self._temporary is not None:
+                if self._path.exists() and not self._overwrite:
+                    raise RayQueueError(f"Another process has created {self._path}. The file was not overwritten.")
+                self._temporary.replace(self._path)
+        self.abort()  # Ctrl-C can leave a temporary file behind while the Parquet writer is being created.
+
+    def abort(self) -> None:
+        """Delete the incomplete file."""
+        try:
+            if self._writer is not None:
+                self._writer.close()
+        finally:
+            if self._temporary is not None:
+                self._temporary.unlink(missing_ok=True)

@@ -1,82 +1,352 @@
-"""`rayqueue doctor`: what is wrong, in plain words, and what to do."""
+"""The `rayqueue doctor` command and its checks of Ray, the cluster and the local machine."""
 
 from __future__ import annotations
 
+import fcntl
+import importlib.metadata
+import ipaddress
 import os
+import platform
+import resource
+import shutil
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+import rayqueue
 from rayqueue.cli import output
-from rayqueue.cli.checks import FAIL, OK, WARN, Check, check_machine
-from rayqueue.cli.options import Connection, connection_options, examples, json_option
+from rayqueue.cli.options import Connection, connection_options, json_option
+from rayqueue.cli.output import count_text, size_text
+from rayqueue.cluster_probe import NodeProbe, probe_ray
 from rayqueue.config.broker import default_data_dir
+from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
 
+if TYPE_CHECKING:
+    from rayqueue.admin import ClusterDescription, TopicDescription
+
+OK, WARN, FAIL = "ok", "warn", "fail"
 _COLORS = {OK: "green", WARN: "yellow", FAIL: "red"}
 
+PACKAGES = ("rayqueue", "ray", "pyarrow", "msgspec", "google-crc32c", "click", "rich")
+REQUEST_TIMEOUT_MS = 5000
+MAX_LISTED_PARTITIONS = 5
+MIN_OPEN_FILES = 4096
+LOW_DISK_BYTES = 5 << 30
+MIN_DISK_BYTES = 256 << 20
+MIN_SHARED_MEMORY_BYTES = 256 << 20
 
-@click.command(
-    epilog=examples("rayqueue doctor", "rayqueue doctor --json | jq '.checks[] | select(.result != \"ok\")'")
+
+@dataclass(frozen=True)
+class Check:
+    """The result of one check.
+
+    Attributes:
+        name: What was checked.
+        result: "ok", "warn" or "fail".
+        found: What the check found.
+        advice: How to fix the problem, or "" if there is none.
+    """
+
+    name: str
+    result: str
+    found: str
+    advice: str = ""
+
+
+@click.command()
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="PATH",
+    help="Data directory to check on this machine. Default: the directory of the cluster that is found through Ray.",
 )
-@click.option("--data-dir", type=click.Path(file_okay=False), help="The cluster's data directory on this node.")
 @json_option
 @connection_options
-def doctor(data_dir: str | None, as_json: bool, connection: Connection) -> None:
-    """Looks for what is wrong with this machine, Ray and the cluster, and says what to do.
+def doctor(data_dir: Path | None, as_json: bool, connection: Connection) -> None:
+    """Diagnose problems with Ray, the cluster and this machine.
 
-    Exit status 1 when something fails; warnings do not fail.
+    Each warning or failure comes with advice. The exit status is 1 if a check fails. Warnings do not affect it.
+
+    Examples:
+
+    \b
+        rayqueue doctor
+        rayqueue doctor --json | jq '.checks[] | select(.result != "ok")'
     """
-    found: list[Check] = []
-    for check in _checks(connection, Path(data_dir) if data_dir else None):
-        found.append(check)
+    checks = []
+    for check in _run_checks(connection, data_dir):
+        checks.append(check)
         if not as_json:
-            _show(check)
-    counts = Counter(check.result for check in found)
+            output.write(f"{click.style(check.result.ljust(4), fg=_COLORS[check.result])}  {check.name}: {check.found}")
+            if check.advice:
+                output.write(f"      {check.advice}")
+    counts = Counter(check.result for check in checks)
     if as_json:
         summary = {result: counts[result] for result in (OK, WARN, FAIL)}
-        output.write_json({"healthy": not counts[FAIL], "summary": summary, "checks": [c.to_dict() for c in found]})
+        output.write_json({"healthy": not counts[FAIL], "summary": summary, "checks": [asdict(c) for c in checks]})
     else:
-        output.write(f"{counts[OK]} ok, {counts[WARN]} warnings, {counts[FAIL]} failed")
+        output.write(f"{counts[OK]} passed, {count_text(counts[WARN], 'warning')}, {counts[FAIL]} failed")
     if counts[FAIL]:
         raise click.exceptions.Exit(1)
 
 
-def _checks(connection: Connection, data_dir: Path | None) -> Iterator[Check]:
-    from rayqueue.cli.checks_cluster import check_cluster
-    from rayqueue.cli.checks_ray import check_ray
-
-    connection.settings()  # Ray may no longer write to standard output
-    ray_up = True
+def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check]:
+    ray_available = True
     if connection.through_ray:
-        for check in check_ray():
-            if check.name == "Ray":  # the others are its nodes: without one of them the cluster may well be up
-                ray_up = check.result != FAIL
+        output.reserve_stdout()
+        ray_checks = list(_check_ray())
+        ray_available = ray_checks[0].result != FAIL
+        yield from ray_checks
+
+    cluster_running = False
+    if ray_available:
+        for check in _check_cluster(connection):
+            cluster_running |= check.name == "token"  # Even a rejected token shows that the cluster is running.
             yield check
-    cluster_up = False
-    if ray_up:
-        for check in check_cluster(connection):
-            # One that refuses our token is up, too.
-            cluster_up |= check.name == "token" or (check.name == "cluster" and check.result == OK)
-            yield check
-    yield from check_machine(data_dir or _data_dir(connection, cluster_up), cluster_up)
+
+    yield Check("Python", OK, f"{platform.python_version()} on {platform.system()} {platform.machine()}")
+    yield _check_packages()
+    yield _check_checksums()
+    yield _check_open_files()
+    yield _check_shared_memory(Path("/dev/shm"))
+
+    if data_dir is None and connection.through_ray:
+        name = connection.cluster
+        data_dir = Path(rayqueue.connect(name).data_dir if cluster_running else default_data_dir(name, os.environ))
+    if data_dir is None:
+        yield Check("data directory", OK, "not checked (pass --data-dir to check it)")
+        return
+    data_dir = data_dir.expanduser()
+    yield _check_data_dir(data_dir)
+    yield _check_disk(data_dir)
+    yield _check_locks(data_dir, cluster_running)
 
 
-def _data_dir(connection: Connection, cluster_up: bool) -> Path | None:
-    """Where the cluster found by Ray has its data, else where one would be started; None: an address does not tell."""
-    if not connection.through_ray:
+# Ray
+
+
+def _check_ray() -> Iterator[Check]:
+    """Check that Ray is running, and then that each node can run this version of rayqueue."""
+    probe = probe_ray()
+    if probe.version is None:
+        yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
+    elif probe.problem:
+        yield Check("Ray", FAIL, probe.problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
+    else:
+        lost = f" ({probe.lost} lost)" if probe.lost else ""
+        yield Check("Ray", OK, f"version {probe.version}, {count_text(len(probe.nodes), 'node')}{lost}")
+        yield from map(_check_node, probe.nodes)
+
+
+def _check_node(node: NodeProbe) -> Check:
+    name, version, python = f"node {node.where}", rayqueue.__version__, platform.python_version()
+    install = f"Install rayqueue {version} on this node."
+    if not node.answered:
+        advice = "Check 'ray status', and the logs in Ray's session_latest/logs directory on this node."
+        return Check(name, FAIL, f"no Ray worker responded ({node.problem})", advice)
+    if node.version is None:
+        return Check(name, FAIL, f"cannot import rayqueue ({node.problem})", install)
+    if node.version != version:
+        return Check(name, FAIL, f"has rayqueue {node.version}, but this machine has {version}", install)
+    if node.python.split(".")[:2] != python.split(".")[:2]:
+        found = f"has Python {node.python}, but this machine has {python}"
+        return Check(name, WARN, found, "Use the same Python version on all nodes.")
+    return Check(name, OK, f"rayqueue {node.version}, Python {node.python}")
+
+
+# The cluster
+
+
+def _check_cluster(connection: Connection) -> Iterator[Check]:
+    from rayqueue.admin import AdminClient
+
+    try:
+        settings = {**connection.settings(), "client.id": "rayqueue-doctor", "request.timeout.ms": REQUEST_TIMEOUT_MS}
+        with AdminClient(settings) as admin:
+            cluster = admin.describe_cluster()
+            size = f"{count_text(len(cluster.brokers), 'broker')}, {count_text(cluster.topics, 'topic')}"
+            yield Check("cluster", OK, f"{cluster.cluster_id}, {size}")
+            yield _check_token(cluster, connection.token)
+            yield _check_coordinator(cluster)
+            yield from _check_brokers(cluster)
+            yield _check_partitions(cluster, admin.describe_topics(internal=True))
+    except RayQueueError as error:
+        yield _connection_failure(error, connection)
+
+
+def _connection_failure(error: RayQueueError, connection: Connection) -> Check:
+    if isinstance(error, ConfigError):
+        return Check("settings", FAIL, str(error), "Correct the option or the environment variable.")
+    if isinstance(error, AuthenticationError):
+        found = "the cluster rejected the token" if connection.token else "the cluster requires a token"
+        return Check("token", FAIL, found, "Set --token or RAYQUEUE_TOKEN to the token that 'rayqueue start' prints.")
+    start = "rayqueue start" if connection.cluster == "default" else f"rayqueue start --name {connection.cluster}"
+    if isinstance(error, ClusterNotRunning):
+        advice = f"Run '{start}'. To restore existing data, pass the same --data-dir as before."
+        return Check("cluster", FAIL, f"cluster {connection.cluster!r} is not running", advice)
+    return Check("cluster", FAIL, str(error), f"Run '{start}' to start missing processes and print the address.")
+
+
+def _check_token(cluster: ClusterDescription, token: str | None) -> Check:
+    if token:
+        return Check("token", OK, "accepted")
+    if all(_is_loopback(broker.host) for broker in cluster.brokers):
+        return Check("token", OK, "the brokers accept connections only from this machine")
+    return Check("token", OK, "found through Ray")
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _check_coordinator(cluster: ClusterDescription) -> Check:
+    if not cluster.coordinator:
+        advice = "Wait a few seconds for Ray to restart it. If the problem persists, run 'rayqueue start'."
+        return Check("coordinator", FAIL, "no coordinator is active, so topics cannot be changed", advice)
+    return Check("coordinator", OK, f"active at {cluster.coordinator}, epoch {cluster.coordinator_epoch}")
+
+
+def _check_brokers(cluster: ClusterDescription) -> Iterator[Check]:
+    down = [broker for broker in cluster.brokers if not broker.alive]
+    if not cluster.brokers:
+        advice = "Wait a few seconds. If the problem persists, check the logs in the data directory."
+        yield Check("brokers", FAIL, "no broker has registered", advice)
+    elif not down:
+        yield Check("brokers", OK, f"{len(cluster.brokers)} running")
+    for broker in down:
+        yield Check(
+            "brokers",
+            FAIL,
+            f"broker {broker.broker_id} at {broker.host}:{broker.port} is down",
+            "Ray normally restarts it. Otherwise, check its log and 'ray status', then run 'rayqueue start'. "
+            f"If its disk is lost, run 'rayqueue topic reassign --replace {broker.broker_id}=OTHER_BROKERS'.",
+        )
+
+
+def _check_partitions(cluster: ClusterDescription, topics: list[TopicDescription]) -> Check:
+    if cluster.without_leader:
+        advice = "Bring back a broker that has their replicas. 'rayqueue topic describe' lists the replicas."
+        return Check("partitions", FAIL, f"no leader for {_list_partitions(cluster.without_leader)}", advice)
+    unavailable = [f"{topic.name}-{p.partition}" for topic in topics for p in topic.partitions if p.error]
+    if unavailable:
+        advice = "The leader's process may be restarting. Run 'rayqueue doctor' again in a few seconds."
+        return Check("partitions", FAIL, f"the leader is not responding for {_list_partitions(unavailable)}", advice)
+    if cluster.under_replicated:
+        advice = "A broker is down or catching up. Do not stop other brokers until it is in sync."
+        return Check("partitions", WARN, f"under-replicated: {_list_partitions(cluster.under_replicated)}", advice)
+    return Check("partitions", OK, f"{cluster.partitions} online")
+
+
+def _list_partitions(names: list[str]) -> str:
+    omitted = len(names) - MAX_LISTED_PARTITIONS
+    return ", ".join(names[:MAX_LISTED_PARTITIONS]) + (f" and {omitted} more" if omitted > 0 else "")
+
+
+# The local machine
+
+
+def _check_packages() -> Check:
+    installed, missing = [], []
+    for name in PACKAGES:
+        try:
+            installed.append(f"{name} {importlib.metadata.version(name)}")
+        except importlib.metadata.PackageNotFoundError:
+            missing.append(name)
+    # rayqueue can run from a source checkout, and a client with an address does not need Ray.
+    if required := [name for name in missing if name not in ("rayqueue", "ray")]:
+        return Check("packages", FAIL, f"missing {', '.join(required)}", f"Run 'pip install {' '.join(required)}'.")
+    if "ray" in missing:
+        advice = "Commands work only with --bootstrap-servers until you run \"pip install 'ray[default]'\"."
+        return Check("packages", WARN, "Ray is not installed", advice)
+    return Check("packages", OK, ", ".join(installed))
+
+
+def _check_checksums() -> Check:
+    import google_crc32c
+
+    if google_crc32c.implementation != "c":
+        advice = "Run 'pip install --force-reinstall google-crc32c' to get the C extension."
+        return Check("checksums", WARN, "google-crc32c uses its very slow pure Python implementation", advice)
+    return Check("checksums", OK, "google-crc32c uses its C extension")
+
+
+def _check_open_files() -> Check:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return Check("open files", OK, "no limit")
+    if soft < MIN_OPEN_FILES:
+        limit = min(hard, 65536) if hard > 0 else 65536
+        advice = f"Run 'ulimit -n {limit}' in the shell that starts Ray, or set LimitNOFILE in its systemd unit."
+        return Check("open files", WARN, f"the limit is only {soft} per process", advice)
+    return Check("open files", OK, f"the limit is {soft} per process")
+
+
+def _check_shared_memory(path: Path) -> Check:
+    if not path.is_dir():
+        return Check("shared memory", OK, f"this system has no {path}, so Ray uses files")
+    size = shutil.disk_usage(path).total
+    if size < MIN_SHARED_MEMORY_BYTES:
+        found = f"{path} has only {size_text(size)}, which slows down Ray's object store"
+        return Check("shared memory", WARN, found, "In Docker, pass --shm-size=2g to 'docker run'.")
+    return Check("shared memory", OK, f"{path} has {size_text(size)}")
+
+
+def _check_data_dir(path: Path) -> Check:
+    existing = _nearest_existing(path)
+    try:
+        tempfile.TemporaryFile(dir=existing).close()
+    except OSError as error:
+        advice = "Make it a directory that this user can write to, or choose another one with --data-dir."
+        return Check("data directory", FAIL, f"cannot write to {existing} ({error.strerror})", advice)
+    return Check("data directory", OK, f"{path} {'is writable' if existing == path else 'can be created'}")
+
+
+def _check_disk(path: Path) -> Check:
+    usage = shutil.disk_usage(_nearest_existing(path))
+    found = f"{size_text(usage.free)} of {size_text(usage.total)} free"
+    if usage.free >= LOW_DISK_BYTES:
+        return Check("disk", OK, found)
+    advice = "Free some space, or reduce retention.ms or retention.bytes for the largest topics."
+    return Check("disk", FAIL if usage.free < MIN_DISK_BYTES else WARN, found, advice)
+
+
+def _check_locks(path: Path, cluster_running: bool) -> Check:
+    """Check that no process holds a lock in the data directory of a cluster that is not running."""
+    owners = [owner for lock in (*path.glob("*/lock"), *path.glob("*/locks/*")) if (owner := _lock_owner(lock))]
+    if not owners or cluster_running:
+        return Check("locks", OK, f"{len(owners)} held by the running cluster" if owners else "none held")
+    return Check(
+        "locks",
+        FAIL,
+        f"the cluster did not respond, but {path} is locked by {', '.join(sorted(set(owners)))}",
+        "Fix the failures above first. If the cluster is not running, these processes belong to another cluster or "
+        "were left behind. Stop them, or choose another --data-dir.",
+    )
+
+
+def _lock_owner(path: Path) -> str | None:
+    """Describe the process that holds a lock file. Return `None` if the lock is free or cannot be inspected."""
+    try:
+        with path.open(errors="replace") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                fields = file.read().split()
+                return f"process {fields[0]} on {fields[1]}" if len(fields) >= 2 else "an unknown process"
+    except OSError:
         return None
-    if not cluster_up:
-        return Path(default_data_dir(connection.cluster, os.environ))
-    from rayqueue.cluster import connect
-
-    return Path(connect(connection.cluster).data_dir)
+    return None
 
 
-def _show(check: Check) -> None:
-    mark = click.style(f"{check.result:<4}", fg=_COLORS[check.result])
-    output.write(f"{mark}  {check.name}: {check.found}")
-    if check.advice:
-        output.write(f"      -> {check.advice}")
-    output.stdout().flush()
+def _nearest_existing(path: Path) -> Path:
+    while not path.exists() and path != path.parent:
+        path = path.parent
+    return path

@@ -1,4 +1,4 @@
-"""`rayqueue group ...`: consumer groups, who is in them, and how far they have come."""
+"""The `rayqueue group` commands that inspect and manage consumer groups."""
 
 from __future__ import annotations
 
@@ -8,188 +8,229 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, examples, json_option, once
-from rayqueue.cli.positions import parse_time
+from rayqueue.cli.offsets import parse_position
+from rayqueue.cli.options import Connection, connection_options, json_option, parsed_by, unique
+from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
-    from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMember, OffsetReset
+    from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMember
 
 
 @click.group("group")
-def group_group() -> None:
-    """Consumer groups: members, offsets and lag."""
+def group_commands() -> None:
+    """Inspect and manage consumer groups."""
 
 
-@group_group.command("list", epilog=examples("rayqueue group list", "rayqueue group list --json"))
+@group_commands.command("list")
 @json_option
 @connection_options
 def list_groups(as_json: bool, connection: Connection) -> None:
-    """Lists the consumer groups, with their states and how many members they have."""
+    """List consumer groups with their state, member count and lag.
+
+    The lag is the number of records that the group has not committed yet. It is shown as "-" while a partition leader
+    is unavailable.
+
+    Examples:
+
+    \b
+        rayqueue group list
+    """
+    groups = []
     with connection.admin() as admin:
-        found = admin.list_groups()
+        for summary in admin.list_groups():
+            try:
+                groups.append({**summary.to_dict(), "lag": admin.describe_group(summary.group).lag})
+            except GroupNotFound:
+                continue  # The group was deleted after it was listed.
     if as_json:
-        output.write_json([one.to_dict() for one in found])
-    elif not found:
-        output.say("There are no consumer groups. A consumer makes one: rayqueue topic consume TOPIC --group NAME")
+        output.write_json(groups)
+    elif not groups:
+        output.info("There are no consumer groups. Create one with 'rayqueue topic consume TOPIC -g GROUP'.")
     else:
-        rows = [(one.group, one.state, one.members) for one in found]
-        output.table(("GROUP", "STATE", "MEMBERS"), rows, right=("MEMBERS",))
+        rows = [(group["group"], group["state"], group["members"], group["lag"]) for group in groups]
+        output.table(("GROUP", "STATE", "MEMBERS", "LAG"), rows, right=("MEMBERS", "LAG"))
 
 
-@group_group.command(epilog=examples("rayqueue group describe stats", "rayqueue group describe stats --json"))
-@click.argument("groups", nargs=-1, required=True, metavar="GROUP...")
+@group_commands.command()
+@click.argument("names", nargs=-1, required=True, metavar="GROUP...")
 @json_option
 @connection_options
-def describe(groups: tuple[str, ...], as_json: bool, connection: Connection) -> None:
-    """Shows a group: its members, what they have, and how far each partition is behind."""
+def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
+    """Show the members, committed offsets and lag of groups.
+
+    For a partition without a committed offset, all its records count as lag. With --json, the result is an object for
+    one group and a list for several.
+
+    Examples:
+
+    \b
+        rayqueue group describe stats
+        rayqueue group describe stats --json | jq .lag
+    """
     with connection.admin() as admin:
-        found = [admin.describe_group(name) for name in groups]
+        groups = [admin.describe_group(name) for name in names]
     if as_json:
-        output.write_json([one.to_dict() for one in found] if len(found) > 1 else found[0].to_dict())
+        output.write_json([group.to_dict() for group in groups] if len(groups) > 1 else groups[0].to_dict())
         return
-    for number, one in enumerate(found):
-        if number:
+    for index, group in enumerate(groups):
+        if index:
             output.write("")
-        _show(one)
+        _print_group(group)
 
 
-def _show(group: GroupDescription) -> None:
-    lag = "lag unknown" if group.lag is None else f"lag {group.lag:,}"
-    unknown = sum(offset.committed is None and offset.start != offset.end for offset in group.offsets)
-    if unknown and group.lag is not None:
-        lag += f" beside {output.count_text(unknown, 'partition')} without a commit"
-    members = output.count_text(len(group.members), "member")
-    output.write(f"{group.group}: {group.state}, {members}, {lag}")
-    output.write(f"epoch {group.epoch}, assignor {group.assignor or '-'}, coordinator on broker {group.coordinator}")
+def _print_group(group: GroupDescription) -> None:
+    lag = "unknown" if group.lag is None else f"{group.lag:,}"
+    output.write(f"Group {group.group}: {group.state}, {output.count_text(len(group.members), 'member')}, lag {lag}")
+    output.write(f"Epoch {group.epoch}, assignor {group.assignor or 'none'}, coordinator on broker {group.coordinator}")
     if group.members:
         output.write("")
-        columns = ("MEMBER", "INSTANCE", "CLIENT", "HOST", "EPOCH", "HEARD", "PARTITIONS", "GIVING UP", "TO COME")
-        output.table(columns, [_member_row(member) for member in group.members], right=("EPOCH",))
+        columns = ("MEMBER", "INSTANCE", "CLIENT", "HOST", "EPOCH", "HEARTBEAT", "ASSIGNED", "REVOKING", "PENDING")
+        output.table(columns, map(_member_row, group.members), right=("EPOCH", "ASSIGNED"))
     if group.offsets:
         output.write("")
+        numeric = ("PARTITION", "COMMITTED", "START", "END", "LAG")
         rows = [
-            (o.topic, o.partition, o.committed, o.start, o.end, o.lag, o.member_id or None, _moment(o.committed_ms))
+            (o.topic, o.partition, o.committed, o.start, o.end, o.lag, o.member_id or None, _utc(o.committed_ms))
             for o in group.offsets
         ]
-        numbers = ("PARTITION", "COMMITTED", "START", "END", "LAG")
-        output.table(("TOPIC", *numbers, "MEMBER", "COMMITTED AT"), rows, right=numbers)
+        output.table(("TOPIC", *numeric, "MEMBER", "LAST-COMMIT"), rows, right=numeric)
     for offset in group.offsets:
         if offset.error:
-            output.say(f"{offset.topic}-{offset.partition}: {offset.error}")
+            output.info(f"Warning: {offset.topic}-{offset.partition}: {offset.error}")
 
 
 def _member_row(member: GroupMember) -> tuple[Any, ...]:
-    to_come = set(member.target) - set(member.assignment)
-    revoking = f"{len(member.revoking)} since {member.behind_s:.0f} s" if member.revoking else None
     return (
         member.member_id,
         member.instance_id or None,
         member.client_id,
         member.host,
         member.epoch,
-        f"{member.heard_s:.1f} s ago",
+        f"{member.heard_s:.1f}s ago",
         len(member.assignment),
-        revoking,
-        len(to_come) or None,
+        f"{len(member.revoking)} for {member.behind_s:.0f}s" if member.revoking else None,
+        len(set(member.target) - set(member.assignment)) or None,
     )
 
 
-def _moment(ms: int) -> str | None:
-    return datetime.fromtimestamp(ms / 1000, timezone.utc).strftime("%Y-%m-%d %H:%M:%SZ") if ms else None
+def _utc(timestamp_ms: int) -> str | None:
+    if not timestamp_ms:
+        return None
+    return datetime.fromtimestamp(timestamp_ms / 1000, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _offsets(given: tuple[str, ...]) -> dict[tuple[str, int], int]:
-    """clicks:0=17 as {("clicks", 0): 17}."""
-    found = []
-    for text in given:
-        where, equals, offset = text.partition("=")
-        topic, colon, number = where.rpartition(":")
-        if not (equals and colon and topic and number.isdigit() and offset.isdigit()):
-            raise click.UsageError(f"{text!r} is not TOPIC:PARTITION=OFFSET such as clicks:0=17 (for all: --to start)")
-        found.append(((topic, int(number)), int(offset)))
-    return once(found)
+def _parse_partition_offset(text: str) -> tuple[tuple[str, int], int]:
+    """Convert `clicks:0=17` to `(("clicks", 0), 17)`."""
+    name, _, offset = text.partition("=")
+    topic, _, partition = name.rpartition(":")
+    if not (topic and partition.isdecimal() and offset.isdecimal()):
+        raise click.UsageError(
+            f"Expected TOPIC:PARTITION=OFFSET such as clicks:0=17, got {text!r}. To move all partitions, use --to."
+        )
+    return (topic, int(partition)), int(offset)
 
 
-@group_group.command(
-    epilog=examples(
-        "rayqueue group seek stats --to start --dry-run         what would change",
-        "rayqueue group seek stats --to @2026-01-31T12:00       the first record at or after that time",
-        "rayqueue group seek stats --to end --topic clicks",
-        "rayqueue group seek stats clicks:0=17 clicks:1=20",
-    )
-)
+def _parse_target(text: str) -> str | int:
+    """Convert the value of `--to` to the form that `AdminClient.reset_group_offsets` accepts."""
+    position = parse_position(text)
+    if position.kind in ("last", "offset"):
+        raise click.BadParameter("Expected start, end or @TIME. Pass a specific offset as TOPIC:PARTITION=OFFSET.")
+    return position.value if position.kind == "time" else "earliest" if position.kind == "start" else "latest"
+
+
+@group_commands.command()
 @click.argument("group")
-@click.argument("offsets", nargs=-1, metavar="TOPIC:PARTITION=OFFSET...")
-@click.option("--to", metavar="start|end|@TIME", help="Where to, in every partition the group has committed.")
+@click.argument("offsets", nargs=-1, metavar="[TOPIC:PARTITION=OFFSET]...")
 @click.option(
-    "--topic", "topics", multiple=True, metavar="TOPIC", help="Only (and all of) this topic; may be repeated."
+    "--to",
+    "target",
+    metavar="POSITION",
+    callback=parsed_by(_parse_target),
+    help="Move every partition to start, to end, or to the first record at or after a time such as @-1h or "
+    "@2026-01-31T12:00.",
 )
-@click.option("--dry-run", is_flag=True, help="Show it, change nothing.")
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="TOPIC",
+    help="Apply --to to this topic. Can be repeated. Default: all topics in which the group has committed offsets.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the new offsets without committing them.")
 @json_option
 @connection_options
 def seek(
     group: str,
     offsets: tuple[str, ...],
-    to: str | None,
+    target: str | int | None,
     topics: tuple[str, ...],
     dry_run: bool,
     as_json: bool,
     connection: Connection,
 ) -> None:
-    """Moves the committed offsets of GROUP, which must have no members at that time."""
-    if (to is None) == (not offsets):
-        raise click.UsageError("give --to start, --to end or --to @TIME; or TOPIC:PARTITION=OFFSET, ...")
+    """Change the committed offsets of a group.
+
+    Stop all consumers of the group first.
+
+    Examples:
+
+    \b
+        rayqueue group seek stats --to start --dry-run
+        rayqueue group seek stats --to @-1h --topic clicks
+        rayqueue group seek stats clicks:0=17 clicks:1=20
+    """
+    if (target is None) == (not offsets):
+        raise click.UsageError("Pass either --to or TOPIC:PARTITION=OFFSET arguments.")
     if offsets and topics:
-        raise click.UsageError("--topic goes with --to: TOPIC:PARTITION=OFFSET names its topic")
-    place: Any = _offsets(offsets) if to is None else _place(to)
+        raise click.UsageError("--topic can only be used with --to.")
+    to: Any = unique(map(_parse_partition_offset, offsets)) if target is None else target
     with connection.admin() as admin:
-        moved = admin.reset_group_offsets(group, place, dry_run, topics or None)
+        if target is not None and not topics:
+            # Select whole topics, so that partitions without a committed offset move too.
+            topics = tuple({offset.topic for offset in admin.describe_group(group).offsets})
+            if not topics:
+                raise click.UsageError(f"Group {group!r} has no committed offsets. Name a topic with --topic.")
+        changes = admin.reset_group_offsets(group, to, dry_run, topics or None)
     if as_json:
-        output.write_json([one.to_dict() for one in moved])
-    elif not moved:
-        output.say(f"Group {group} has committed nothing: name a topic with --topic.")
-    else:
-        _show_moved(moved)
-        if dry_run:
-            output.say("Nothing was changed: leave out --dry-run to do it.")
+        output.write_json([change.to_dict() for change in changes])
+        return
+    numeric = ("PARTITION", "BEFORE", "AFTER")
+    output.table(("TOPIC", *numeric), [(c.topic, c.partition, c.before, c.after) for c in changes], right=numeric)
+    if dry_run:
+        output.info("This was a dry run. No offsets were changed.")
 
 
-def _place(text: str) -> str | int:
-    word = text.strip().lower()
-    if word in ("start", "earliest", "beginning"):
-        return "earliest"
-    if word in ("end", "latest"):
-        return "latest"
-    if word.startswith("@"):
-        return parse_time(text.strip()[1:])
-    raise click.UsageError(f"--to is start, end or a time such as @2026-01-31, not {text!r}")
-
-
-def _show_moved(moved: list[OffsetReset]) -> None:
-    rows = [(one.topic, one.partition, one.before, one.after) for one in moved]
-    output.table(("TOPIC", "PARTITION", "BEFORE", "AFTER"), rows, right=("PARTITION", "BEFORE", "AFTER"))
-
-
-@group_group.command(
-    epilog=examples("rayqueue group delete stats", "rayqueue group delete stats --topic clicks   its offsets only")
-)
+@group_commands.command()
 @click.argument("group")
 @click.option(
-    "--topic", "topics", multiple=True, metavar="TOPIC", help="Only its offsets in this topic; may be repeated."
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="TOPIC",
+    help="Delete only the committed offsets for this topic, and keep the group. Can be repeated.",
 )
 @json_option
 @connection_options
 def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: Connection) -> None:
-    """Deletes GROUP with its committed offsets; it must have no members."""
+    """Delete a group and its committed offsets.
+
+    Stop all consumers of the group first. The records in the topics are not affected.
+
+    Examples:
+
+    \b
+        rayqueue group delete stats
+        rayqueue group delete stats --topic clicks
+    """
     with connection.admin() as admin:
-        if not topics:
-            admin.delete_group(group)
+        if topics:
+            partitions = [(topic, p.partition) for topic in topics for p in admin.describe_topic(topic).partitions]
+            admin.delete_group_offsets(group, partitions)
         else:
-            named = [(topic, p.partition) for topic in topics for p in admin.describe_topic(topic).partitions]
-            admin.delete_group_offsets(group, named)
+            admin.delete_group(group)
     if as_json:
         output.write_json({"group": group, "topics": list(topics) or None})
     elif topics:
-        output.write(f"Deleted what group {group} had committed in {', '.join(topics)}.")
+        output.write(f"Deleted the offsets of group {group} for {', '.join(topics)}.")
     else:
         output.write(f"Deleted group {group}.")

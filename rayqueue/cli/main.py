@@ -1,9 +1,10 @@
-"""The command `rayqueue`: its groups, and what becomes of errors, Ctrl-C and broken pipes."""
+"""The root `rayqueue` command and its handling of errors, signals and broken pipes."""
 
 from __future__ import annotations
 
 import logging
 import os
+import signal
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
@@ -14,127 +15,151 @@ import click
 
 import rayqueue
 from rayqueue.cli import output
+from rayqueue.cli.cluster import exit_on_sigterm, restart, shutdown, start, status
 from rayqueue.cli.demo import demo
 from rayqueue.cli.doctor import doctor
-from rayqueue.cli.group import group_group
-from rayqueue.cli.hints import command_hint, option_error
-from rayqueue.cli.lifecycle import restart, shutdown, start, status
-from rayqueue.cli.log import log_group
-from rayqueue.cli.options import examples
+from rayqueue.cli.group import group_commands
+from rayqueue.cli.log import log_commands
 from rayqueue.cli.perf import perf
-from rayqueue.cli.signals import INTERRUPTED, unwind_on_sigterm
-from rayqueue.cli.topic import topic
+from rayqueue.cli.topic import topic_commands
+from rayqueue.config.hints import TABLES
 from rayqueue.errors import RayQueueError
 
-FAILED = 1
+# Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.
+_COMMAND_EQUIVALENTS = {"stop": "shutdown", "topics": "topic list", "groups": "group list"}
+_OPTION_HINTS = {
+    "--from-beginning": "Use '-o start'.",
+    "--max-messages": "Use '-n COUNT'.",
+    "--reset-offsets": "Use 'rayqueue group seek'.",
+    "--topic": "Pass the topic name as an argument.",
+    "-t": "Pass the topic name as an argument.",
+    "-G": "Use '-g GROUP'.",
+    "-J": "Use '--json'.",
+}
 
 
-class Failure(click.ClickException):
-    """What went wrong, for a person: one red line, exit status 1."""
-
-    exit_code = FAILED
+class CommandError(click.ClickException):
+    """A failure that is printed as one line on standard error. The exit status is 1."""
 
     def show(self, file: Any = None) -> None:
-        output.complain(self.message)
+        output.error(self.message)
 
 
-class Program(click.Group):
-    """The root command. Turns exceptions into exit statuses, whichever command they come from."""
+class RootGroup(click.Group):
+    """The root command group. It converts the exceptions of all commands to messages and exit statuses."""
 
     def resolve_command(self, context: click.Context, args: list[str]) -> Any:
-        """Finds the command; one that stands elsewhere (`consume` without its group) is named in full."""
-        if args[0] not in self.commands and (hint := command_hint(self, args[0])):
-            context.fail(f"No such command {args[0]!r}.{hint}")
+        if args[0] not in self.commands and (candidates := self._equivalents(args[0])):
+            suggestions = " or ".join(f"'rayqueue {candidate}'" for candidate in candidates)
+            context.fail(f"No such command {args[0]!r}. Did you mean {suggestions}?")
         return super().resolve_command(context, args)
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
-        with _exit_statuses():
+        with _handle_errors():  # `--help` writes its output during parsing.
             return super().parse_args(context, args)
 
     def invoke(self, context: click.Context) -> Any:
-        with _exit_statuses():
+        with _handle_errors():
             result = super().invoke(context)
             output.stdout().flush()
             return result
 
+    def _equivalents(self, name: str) -> list[str]:
+        """Return the full commands that an unknown name may refer to, such as `topic consume` for `consume`."""
+        if name in _COMMAND_EQUIVALENTS:
+            return [_COMMAND_EQUIVALENTS[name]]
+        return [
+            f"{group_name} {name}"
+            for group_name, group in self.commands.items()
+            if isinstance(group, click.Group) and name in group.commands
+        ]
+
 
 @contextmanager
-def _exit_statuses() -> Iterator[None]:
-    """Around all that may write or fail; the help is written while arguments are still being read."""
+def _handle_errors() -> Iterator[None]:
     try:
         yield
     except click.NoSuchOption as error:
-        raise option_error(error) from None
+        hint = _option_hint(error)
+        if not hint:
+            raise
+        raise click.UsageError(f"No such option {error.option_name!r}. {hint}", error.ctx) from None
     except (click.ClickException, click.exceptions.Exit, click.Abort):
         raise
     except KeyboardInterrupt:
-        raise click.exceptions.Exit(INTERRUPTED) from None
+        raise click.exceptions.Exit(128 + signal.SIGINT) from None
     except BrokenPipeError:
-        # Who read our output has enough of it (`| head`).
+        # The reader has closed the pipe, as `head` does. That is not an error.
         output.discard_stdout()
         raise click.exceptions.Exit(0) from None
     except Exception as error:
-        if debugging():
+        if os.environ.get("RAYQUEUE_LOG", "").lower() == "debug":
             traceback.print_exc(file=sys.stderr)
-        raise Failure(explain(error)) from None
+        raise CommandError(_error_message(error)) from None
 
 
-def debugging() -> bool:
-    """Whether the user asked for tracebacks."""
-    return os.environ.get("RAYQUEUE_LOG", "").lower() == "debug"
+def _option_hint(error: click.NoSuchOption) -> str:
+    """Return advice for an unknown option, or an empty string if there is none."""
+    if error.ctx is None:
+        return ""
+    command = error.ctx.command
+    if isinstance(command, click.Group):
+        return "Put options after the full command, as in 'rayqueue topic list --json'."
+    setting = error.option_name.lstrip("-").replace("-", ".")
+    accepts_settings = any("--config" in parameter.opts for parameter in command.params)
+    if accepts_settings and any(setting in table for table in TABLES.values()):
+        return f"Use '-c {setting}=VALUE'."
+    return _OPTION_HINTS.get(error.option_name, "")
 
 
-def explain(error: Exception) -> str:
-    """One sentence for an error, ours or not."""
+def _error_message(error: Exception) -> str:
     if isinstance(error, RayQueueError):
         return str(error)
     if isinstance(error, ModuleNotFoundError) and error.name == "ray":
         return (
-            "Ray is not installed here, and without it the cluster cannot be found by name: "
-            "give its address with --bootstrap-servers (`rayqueue status` prints it), or pip install 'ray[default]'"
+            "Ray is not installed. Pass the cluster address with --bootstrap-servers, "
+            "or run: pip install 'ray[default]'"
         )
     if isinstance(error, ModuleNotFoundError):
-        return f"the Python package {error.name!r} is missing: install it into this environment"
+        return f"The Python package {error.name!r} is not installed in this environment."
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return f"{type(error).__name__}: {error} (RAYQUEUE_LOG=debug shows where)"
+    return f"{type(error).__name__}: {error} (set RAYQUEUE_LOG=debug for a traceback)"
 
 
 @click.group(
-    cls=Program,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-    epilog=examples(
-        "rayqueue demo                                      see it work on real data",
-        "rayqueue start                                     start a cluster on this machine's Ray",
-        "rayqueue topic create clicks --partitions 3",
-        "echo 'u1:hello' | rayqueue topic produce clicks -k :",
-        "rayqueue topic consume clicks -o start -e -f '%p %o %k %v\\n'",
-        "rayqueue doctor                                    what is wrong, and what to do",
-    ),
+    "rayqueue", cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
 )
 @click.version_option(rayqueue.__version__, prog_name="rayqueue")
 def cli() -> None:
-    """A partitioned, durable event log with Kafka's semantics, inside a Ray cluster.
+    """Manage rayqueue, a partitioned and replicated event log that runs on Ray.
 
-    Commands find the cluster through Ray, or by --bootstrap-servers without Ray. Exit status: 0 done, 1 failed,
-    2 wrong usage.
+    Commands find the cluster through Ray. To connect without Ray, pass --bootstrap-servers.
+
+    Results go to standard output, and messages go to standard error. The exit status is 0 on success, 1 on failure, 2
+    for incorrect usage, and 130 after Ctrl-C. Set RAYQUEUE_LOG=debug to see log messages and tracebacks.
+
+    Examples:
+
+    \b
+        rayqueue start
+        rayqueue topic create clicks --partitions 3
+        echo hello | rayqueue topic produce clicks
+        rayqueue topic consume clicks -e
+        rayqueue shutdown
     """
-    _configure_logging()
-
-
-for command in (demo, start, status, restart, shutdown, doctor, topic, group_group, log_group, perf):
-    cli.add_command(command)
-
-
-def _configure_logging() -> None:
     level = os.environ.get("RAYQUEUE_LOG", "").upper()
     if isinstance(logging.getLevelName(level), int):
         logging.basicConfig(stream=sys.stderr, level=level, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
 
+for _command in (demo, start, status, restart, shutdown, doctor, topic_commands, group_commands, log_commands, perf):
+    cli.add_command(_command)
+
+
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Entry point of the installed command."""
-    unwind_on_sigterm()
+    """Run the `rayqueue` command and exit the process."""
+    exit_on_sigterm()
     output.open_closed_streams()
     cli.main(args=None if arguments is None else list(arguments), prog_name="rayqueue")
-    raise AssertionError("click ends the process")
+    raise AssertionError("click exits the process")

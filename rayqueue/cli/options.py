@@ -1,15 +1,20 @@
-"""Options that many commands share."""
+"""Options and value parsers that several commands share."""
 
 from __future__ import annotations
 
 import functools
+import os
+import re
+import socket
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from rayqueue.channels.addresses import format_address, parse_addresses
 from rayqueue.cli import output
+from rayqueue.errors import BrokerNotAvailable
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
@@ -18,10 +23,15 @@ F = TypeVar("F", bound=Callable[..., Any])
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
+PROBE_TIMEOUT_S = 1.0
+
+_ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.?)", re.DOTALL)
+_ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"0": b"\0", b"\\": b"\\"}
+
 
 @dataclass(frozen=True)
 class Connection:
-    """Where the cluster is: an address, or a name that Ray knows."""
+    """The location of a cluster: either broker addresses, or a cluster name that is looked up in Ray."""
 
     bootstrap_servers: str
     cluster: str
@@ -29,93 +39,145 @@ class Connection:
 
     @property
     def through_ray(self) -> bool:
-        """Whether Ray has to be asked for the address."""
+        """Whether the broker addresses are looked up in Ray."""
         return self.bootstrap_servers == "auto"
 
     def settings(self) -> dict[str, Any]:
-        """Settings for any client. Ray, if it is going to be used, may no longer write to standard output."""
+        """Prepare to connect, and return the connection settings for any client.
+
+        Raises:
+            BrokerNotAvailable: Every bootstrap server refuses connections.
+            ConfigError: The bootstrap servers are not valid addresses.
+        """
         if self.through_ray:
             output.reserve_stdout()
+        else:
+            _fail_if_refused(parse_addresses(self.bootstrap_servers))
         return {"bootstrap.servers": self.bootstrap_servers, "cluster": self.cluster, "token": self.token}
 
     def admin(self) -> AdminClient:
-        """An admin client."""
+        """Create an admin client."""
+        settings = self.settings()
         from rayqueue.admin import AdminClient
 
-        return AdminClient({**self.settings(), "client.id": "rayqueue-cli"})
+        return AdminClient({**settings, "client.id": "rayqueue-cli"})
 
 
-def connection_options(command: F) -> F:
-    """Adds --bootstrap-servers, --token and --name; the command gets them as `connection`."""
-
-    @functools.wraps(command)
-    def wrapped(*args: Any, bootstrap_servers: str, token: str | None, cluster: str, **kwargs: Any) -> Any:
-        return command(*args, connection=Connection(bootstrap_servers, cluster, token), **kwargs)
-
-    options = (
-        click.option(
-            "-b",
-            "--bootstrap-servers",
-            envvar="RAYQUEUE_BOOTSTRAP",
-            default="auto",
-            metavar="HOST:PORT,...",
-            help="Address of the cluster, as `rayqueue start` printed it; without it the cluster is found through Ray. "
-            "[env: RAYQUEUE_BOOTSTRAP]",
-        ),
-        click.option(
-            "--token", envvar="RAYQUEUE_TOKEN", help="The cluster's token, where it needs one. [env: RAYQUEUE_TOKEN]"
-        ),
-        name_option,
+def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:
+    """Fail immediately if no address can be reached. The clients would retry until their timeout."""
+    failures = []
+    for host, port in addresses:
+        try:
+            socket.create_connection((host, port), PROBE_TIMEOUT_S).close()
+        except TimeoutError:
+            return  # The network may only be slow, so the client's own timeout applies.
+        except OSError as error:
+            failures.append(f"{format_address(host, port)} ({error.strerror})")
+        else:
+            return
+    raise BrokerNotAvailable(
+        f"Cannot connect to {', '.join(failures)}. Check that the cluster is running, "
+        "and that --bootstrap-servers or RAYQUEUE_BOOTSTRAP has its current address."
     )
-    return _apply(wrapped, options)
 
 
 name_option = click.option(
-    "--name", "cluster", default="default", show_default=True, help="Name of the cluster, when it is found through Ray."
+    "--name",
+    "cluster",
+    default="default",
+    show_default=True,
+    metavar="CLUSTER",
+    help="Name of the rayqueue cluster. Several rayqueue clusters can run in one Ray cluster.",
 )
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Machine-readable output.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
-def _apply(command: Any, options: Sequence[Callable[[Any], Any]]) -> Any:
-    for option in reversed(options):
-        command = option(command)
-    return command
+def connection_options(command: F) -> F:
+    """Add --bootstrap-servers, --token and --name. The command receives them as one `connection` argument."""
+
+    @click.option(
+        "-b",
+        "--bootstrap-servers",
+        envvar="RAYQUEUE_BOOTSTRAP",
+        default="auto",
+        metavar="HOST:PORT,...",
+        help="Broker addresses, as printed by 'rayqueue start'. Default: $RAYQUEUE_BOOTSTRAP, or else the cluster is "
+        "found through Ray.",
+    )
+    @click.option(
+        "--token",
+        envvar="RAYQUEUE_TOKEN",
+        metavar="TOKEN",
+        help="Access token of the cluster, if it requires one. Default: $RAYQUEUE_TOKEN, or else the token is found "
+        "through Ray.",
+    )
+    @name_option
+    @functools.wraps(command)
+    def wrapper(*args: Any, bootstrap_servers: str, token: str | None, cluster: str, **kwargs: Any) -> Any:
+        return command(*args, connection=Connection(bootstrap_servers, cluster, token), **kwargs)
+
+    return wrapper  # type: ignore[return-value]
 
 
-def key_values(context: click.Context, parameter: click.Parameter, given: Sequence[str]) -> dict[str, str]:
-    """Callback of options that are given as `name=value`, several times."""
-    pairs = []
-    for text in given:
-        name, equals, value = text.partition("=")
-        if not equals or not name.strip():
-            raise click.BadParameter(f"{text!r} is not name=value", context, parameter)
-        pairs.append((name.strip(), value.strip()))
-    return once(pairs)
-
-
-def once(pairs: Iterable[tuple[K, V]]) -> dict[K, V]:
-    """What was given on the command line, by name.
-
-    Raises:
-        click.UsageError: something is given twice, and one of the two would be passed over without a word.
-    """
-    found: dict[K, V] = {}
-    for name, value in pairs:
-        if name in found:
-            shown = ":".join(map(str, name)) if isinstance(name, tuple) else name
-            raise click.UsageError(f"{shown} is given twice: leave one of the two out")
-        found[name] = value
-    return found
-
-
-def config_option(what: str) -> Callable[[F], F]:
-    """--config name=value, several times; the command gets a dict as `config`."""
+def config_option(help: str) -> Callable[[F], F]:
+    """Add a repeatable `-c NAME=VALUE` option. The command receives a dict as its `config` argument."""
     return click.option(
-        "-c", "--config", multiple=True, metavar="NAME=VALUE", callback=key_values, help=f"{what}; may be repeated."
+        "-c",
+        "--config",
+        multiple=True,
+        metavar="NAME=VALUE",
+        callback=lambda context, parameter, values: unique(map(parse_setting, values)),
+        help=f"{help} Durations such as 7d and sizes such as 1GiB are accepted. Can be repeated.",
     )
 
 
+def parsed_by(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
+    """Return an option callback that applies `parse` to the value, if the option is given."""
+    return lambda context, parameter, value: None if value is None else parse(value)
+
+
+def parse_setting(text: str) -> tuple[str, str]:
+    """Split `name=value`."""
+    name, equals, value = text.partition("=")
+    if not equals or not name.strip():
+        raise click.BadParameter(f"Expected NAME=VALUE, got {text!r}.")
+    return name.strip(), value.strip()
+
+
+def unique(pairs: Iterable[tuple[K, V]]) -> dict[K, V]:
+    """Convert pairs to a dict.
+
+    Raises:
+        click.UsageError: A key occurs twice.
+    """
+    result: dict[K, V] = {}
+    for key, value in pairs:
+        if key in result:
+            name = ":".join(map(str, key)) if isinstance(key, tuple) else key
+            raise click.UsageError(f"{name} is given more than once.")
+        result[key] = value
+    return result
+
+
+def unescape(text: str) -> bytes:
+    r"""Convert a command-line argument to bytes, and expand the escapes \n, \t, \r, \0, \\ and \xNN.
+
+    Raises:
+        click.BadParameter: The text contains an unknown escape.
+    """
+
+    def expand(match: re.Match[bytes]) -> bytes:
+        if len(match[1]) == 3:
+            return bytes([int(match[1][1:], 16)])
+        if match[1] not in _ESCAPES:
+            escape = os.fsdecode(match[0])
+            raise click.BadParameter(rf"Unknown escape '{escape}'. The escapes are \n, \t, \r, \0, \\ and \xNN.")
+        return _ESCAPES[match[1]]
+
+    return _ESCAPE.sub(expand, os.fsencode(text))
+
+
 def examples(*lines: str) -> str:
-    """An epilog that shows commands, not re-wrapped."""
+    """Return a help epilog that lists example commands without wrapping them."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)

@@ -1,40 +1,33 @@
-"""What the command writes: results to standard output, everything else to standard error.
-
-Ray prints to standard output from C++ and from threads, also after shutdown. `reserve_stdout` therefore keeps the
-real standard output for our results alone and points file descriptor 1 at standard error.
-"""
+"""Terminal output. Results go to standard output. Messages and progress go to standard error."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import IO, Any
 
 import click
-
-# Wide enough that nothing is cut or wrapped when the output is a pipe or a file.
-PIPE_WIDTH = 4096
 
 _reserved: IO[str] | None = None
 
 
 def stdout() -> IO[str]:
-    """Where results go."""
+    """Return the text stream for results."""
     return _reserved if _reserved is not None else sys.stdout
 
 
 def binary_stdout() -> IO[bytes]:
-    """The same for bytes; text written before must have been flushed."""
+    """Return the byte stream for results."""
     return stdout().buffer  # type: ignore[attr-defined,no-any-return]
 
 
 def open_closed_streams() -> None:
-    """A standard stream that was closed by who started us (`>&-`, some daemons) is empty, or leads nowhere.
+    """Attach the null device to every standard stream that the parent process closed (`>&-`).
 
-    Python has None in its place then, and the next file that is opened would get its number, also in a process that we
-    start, such as Ray's.
+    Otherwise the next file that this process or a child opens would get the descriptor of the standard stream.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -44,94 +37,97 @@ def open_closed_streams() -> None:
 
 
 def reserve_stdout() -> None:
-    """From now on only our results reach standard output; what others print there goes to standard error.
+    """Keep standard output for results, and redirect what other code prints there to standard error.
 
-    Does nothing when standard output is not the process's own (a test's buffer).
+    Call this before using Ray, which prints to standard output from C++ and from background threads. The call does
+    nothing if standard output has been replaced, for example by a test.
     """
     global _reserved
-    if _reserved is not None or not _is_descriptor(sys.stdout, 1):
+    if _reserved is not None or _descriptor(sys.stdout) != 1:
         return
     sys.stdout.flush()
-    ours = os.dup(1)
+    duplicate = os.dup(1)
     os.dup2(2, 1)
-    _reserved = os.fdopen(ours, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors)
+    _reserved = os.fdopen(duplicate, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors)
     sys.stdout = sys.stderr
 
 
-def _is_descriptor(stream: IO[str], number: int) -> bool:
-    try:
-        return stream.fileno() == number
-    except (OSError, ValueError, AttributeError):
-        return False
-
-
 def discard_stdout() -> None:
-    """After a broken pipe: nothing more is written, and the flush at exit does not fail."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    for stream in {stdout(), sys.stdout}:
-        if stream is sys.stderr:
-            continue
-        try:
-            os.dup2(nowhere, stream.fileno())
-        except (OSError, ValueError, AttributeError):
-            continue  # a test's buffer has no descriptor, and cannot break at exit
-    os.close(nowhere)
+    """Redirect results to the null device, so that the flush at exit does not fail after a broken pipe."""
+    descriptor = _descriptor(stdout())
+    if descriptor is not None:
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), descriptor)
+
+
+def _descriptor(stream: IO[str]) -> int | None:
+    try:
+        return stream.fileno()
+    except (OSError, ValueError, AttributeError):
+        return None
 
 
 def write(text: str) -> None:
-    """A line of result."""
+    """Print a line of the result."""
     click.echo(text, file=stdout())
 
 
 def write_json(value: Any) -> None:
-    """A result as JSON, indented."""
+    """Print the result as indented JSON."""
     write(json.dumps(value, indent=2, default=str))
 
 
-def say(text: str) -> None:
-    """A line for a person, on standard error."""
+def info(text: str) -> None:
+    """Print a message on standard error."""
     click.echo(text, err=True)
 
 
-def complain(text: str) -> None:
-    """An error: one red line on standard error."""
-    click.secho("error: " + " ".join(text.split()), fg="red", err=True)
+say = info
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Iterable[str] = ()) -> None:
-    """A table: with rich's lines on a terminal, plain aligned columns elsewhere.
+def error(text: str) -> None:
+    """Print an error as a single line on standard error."""
+    click.secho("Error: " + " ".join(text.split()), fg="red", err=True)
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Container[str] = ()) -> None:
+    """Print aligned columns, with one line per row so that the output works with `grep` and `awk`.
 
     Args:
-        columns: headings.
-        rows: cells, shown by `str`; None as "-".
-        right: headings of columns to align right.
+        columns: The column headings.
+        rows: The cells. `None` is printed as "-".
+        right: The headings of the columns to align right.
     """
-    from rich import box
-    from rich.console import Console
-    from rich.table import Table
+    lines = [list(columns), *(["-" if cell is None else str(cell) for cell in row] for row in rows)]
+    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
+    for line in lines:
+        cells = zip(columns, line, widths, strict=True)
+        write("  ".join(text.rjust(n) if name in right else text.ljust(n) for name, text, n in cells).rstrip())
 
-    terminal = stdout().isatty()
-    console = Console(file=stdout(), width=None if terminal else PIPE_WIDTH, markup=False, emoji=False, highlight=False)
-    drawn = Table(
-        box=box.SIMPLE_HEAD if terminal else None,
-        pad_edge=False,
-        padding=(0, 2, 0, 0),
-    )
-    for name in columns:
-        drawn.add_column(name, justify="right" if name in set(right) else "left", overflow="fold")
-    for row in rows:
-        drawn.add_row(*("-" if cell is None else str(cell) for cell in row))
-    if terminal:
-        console.print(drawn)
+
+@contextmanager
+def progress_bar(description: str, total: int | None, enabled: bool = True) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar if standard error is a terminal, and yield a function that advances it.
+
+    Args:
+        description: The label of the bar.
+        total: The number of steps, or `None` if it is unknown.
+        enabled: Pass `False` to hide the bar, for example when results go to the same terminal.
+    """
+    if not enabled or not sys.stderr.isatty():
+        yield lambda steps: None
         return
-    with console.capture() as capture:
-        console.print(drawn)
-    for line in capture.get().splitlines():
-        write(line.rstrip())
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
+        task = progress.add_task(description, total=total)
+        yield lambda steps: progress.advance(task, steps)
 
 
 def size_text(size: float | None) -> str:
-    """Bytes for people: 512 B, 1.5 KiB, 3.2 GiB."""
+    """Format a number of bytes, as in "512 B" or "1.5 KiB"."""
     if size is None:
         return "-"
     units = ("B", "KiB", "MiB", "GiB", "TiB")
@@ -143,8 +139,8 @@ def size_text(size: float | None) -> str:
 
 
 def count_text(count: int | None, noun: str) -> str:
-    """1 record, 2,000 records, 2 batches."""
+    """Format a count with its noun, as in "1 record" or "2,000 batches"."""
     if count is None:
-        return "-"
+        return f"unknown number of {noun}s"
     plural = "es" if noun.endswith("ch") else "s"
     return f"{count:,} {noun}{'' if count == 1 else plural}"

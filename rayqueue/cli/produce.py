@@ -1,196 +1,365 @@
-"""`rayqueue topic produce`: lines from standard input become records, in bounded memory however long the input is."""
+"""The `rayqueue topic produce` command. It uses a bounded amount of memory for input of any length."""
 
 from __future__ import annotations
 
+import base64
+import itertools
+import os
 import shlex
 import sys
 from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from typing import IO, TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, examples
-from rayqueue.cli.progress import Advance, progress_bar
-from rayqueue.errors import RayQueueError
+from rayqueue.cli.options import Connection, connection_options, parsed_by, unescape
+from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from rayqueue.client.producer.future import BatchFuture, RecordFuture
     from rayqueue.producer import Producer
 
-# After Ctrl-C, how long records that were already read may take to arrive.
-LAST_FLUSH_S = 5.0
-# Calls whose outcome has not been looked at; the producer's own buffer bounds the bytes.
-IN_FLIGHT = 100_000
-LOOK_EVERY = 256
+# How long to wait for the records that were already sent, after an error or Ctrl-C.
+CLOSE_TIMEOUT_S = 5.0
+# The maximum number of unchecked futures. The producer's buffer limits the number of bytes.
+MAX_PENDING = 100_000
+# The upper limit of `max.message.bytes`.
+MAX_LINE_BYTES = 512 << 20
+READ_BYTES = 1 << 20
+
+Headers = list[tuple[str, bytes | None]]
 
 
-class Tally:
-    """Follows what was sent: how many records went to which partition, and the first error.
+def _parse_header(text: str) -> tuple[str, bytes]:
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise click.BadParameter(f"Expected NAME=VALUE, got {text!r}.")
+    return name, os.fsencode(value)
+
+
+# Extra arguments are allowed so that the command can explain where records come from.
+@click.command(context_settings={"allow_extra_args": True})
+@click.argument("topic")
+@click.option(
+    "-k",
+    "--key",
+    metavar="KEY",
+    callback=parsed_by(os.fsencode),
+    help="Key for every record that has no key of its own. Default: no key.",
+)
+@click.option(
+    "-K",
+    "--key-separator",
+    metavar="SEP",
+    callback=parsed_by(unescape),
+    help=r"Split each line into key and value at the first SEP. Escapes such as \t are accepted. Default: the whole "
+    "line is the value.",
+)
+@click.option(
+    "-H",
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    callback=lambda context, parameter, values: [_parse_header(value) for value in values],
+    help="Add this header to every record. Can be repeated.",
+)
+@click.option(
+    "-p",
+    "--partition",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Send every record to this partition. Default: the topic's partitioner chooses.",
+)
+@click.option(
+    "--input-format",
+    type=click.Choice(["lines", "json"]),
+    default="lines",
+    show_default=True,
+    help="Format of the input. With lines, each line is a value. With json, each line is an object with the fields "
+    "value, key, headers, partition and timestamp, as printed by 'topic consume --json'.",
+)
+@click.option(
+    "--acks",
+    type=click.Choice(["all", "1", "0"]),
+    default="all",
+    show_default=True,
+    help="Acknowledgements to wait for: all in-sync replicas, only the leader (1), or none (0).",
+)
+@click.option(
+    "--compression",
+    type=click.Choice(["none", "lz4", "zstd"]),
+    default="none",
+    show_default=True,
+    help="Compression codec for record batches.",
+)
+@click.option("-q", "--quiet", is_flag=True, help="Do not print the summary unless there is an error.")
+@click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON on standard output.")
+@connection_options
+def produce(
+    topic: str,
+    key: bytes | None,
+    key_separator: bytes | None,
+    headers: Headers,
+    partition: int | None,
+    input_format: str,
+    acks: str,
+    compression: str,
+    quiet: bool,
+    as_json: bool,
+    connection: Connection,
+) -> None:
+    """Write each line of standard input to a topic as a record.
+
+    For a typed topic, each line is a JSON object with the topic's columns, or a record as printed by 'topic consume
+    --json'. The command stops at the first invalid line and reports how many records it has written.
+
+    Examples:
+
+    \b
+        echo hello | rayqueue topic produce clicks -k user1 -H source=web
+        printf 'user1:login\\nuser2:logout\\n' | rayqueue topic produce clicks -K :
+        rayqueue topic produce flights < flights.jsonl
+        rayqueue topic consume a -e --json | rayqueue topic produce b --input-format json
+    """
+    if extra := click.get_current_context().args:
+        raise click.UsageError(
+            f"Unexpected argument {extra[0]!r}. Records are read from standard input, as in: "
+            f"echo {shlex.quote(' '.join(extra))} | rayqueue topic produce {topic}"
+        )
+    if key_separator == b"":
+        raise click.UsageError("--key-separator must not be empty.")
+    if key_separator and input_format == "json":
+        raise click.UsageError("--key-separator cannot be used with --input-format json.")
+    settings = connection.settings()
+
+    from rayqueue.client.admin.topics import user_schema
+    from rayqueue.client.cluster_client import ClusterClient
+    from rayqueue.config.clients import AdminConfig
+    from rayqueue.producer import Producer
+
+    with closing(ClusterClient(AdminConfig.parse(settings))) as client:
+        metadata = client.topic(topic, auto_create=True)
+        if partition is not None:
+            client.partition(topic, partition)  # Fail before reading any input if the partition does not exist.
+    schema = user_schema(metadata)
+    if schema is not None and (key is not None or key_separator or headers):
+        raise click.UsageError(
+            f"Topic {topic!r} is typed, so --key, --key-separator and --header do not apply. "
+            "Its records take their key from the key column and have no headers."
+        )
+
+    stdin = sys.stdin.buffer
+    if stdin.isatty() and not quiet:
+        output.info("Type one record per line. Press Ctrl-D to finish.")
+    producer = Producer(
+        {**settings, "client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
+    )
+    futures: Iterator[RecordFuture | BatchFuture]
+    if schema is not None:
+        futures = _send_rows(producer, topic, stdin, schema, metadata.key_column, partition)
+    elif input_format == "json":
+        futures = _send_json(producer, topic, stdin, key, headers, partition)
+    else:
+        futures = _send_lines(producer, topic, stdin, key, key_separator, headers, partition)
+
+    with output.progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
+        deliveries = DeliveryTracker(advance)
+        try:
+            deliveries.track(futures)
+            producer.flush()
+            deliveries.collect(max_pending=0)
+        except BaseException:
+            producer.flush(timeout=CLOSE_TIMEOUT_S)
+            deliveries.collect(max_pending=MAX_PENDING + 1)
+            if as_json or deliveries.written:
+                deliveries.report(topic, as_json)
+            raise
+        finally:
+            producer.close(timeout=CLOSE_TIMEOUT_S)
+    if as_json or not quiet or deliveries.error is not None:
+        deliveries.report(topic, as_json)
+    if deliveries.error is not None:
+        raise deliveries.error
+
+
+class DeliveryTracker:
+    """Counts delivered records and keeps the first delivery error.
 
     Attributes:
-        partitions: records written, by partition.
-        failed: `produce` and `produce_batch` calls whose records were not, or not all, written.
-        error: the first of their errors.
+        written: The number of delivered records, by partition.
+        failed: The number of failed sends. A send is one record, or one batch of rows for a typed topic.
+        error: The first delivery error.
     """
 
-    def __init__(self, advance: Advance) -> None:
-        """advance: told of records written."""
+    def __init__(self, advance: Callable[[int], None]) -> None:
         self._advance = advance
         self._pending: deque[RecordFuture | BatchFuture] = deque()
-        self.partitions: Counter[int] = Counter()
+        self.written: Counter[int] = Counter()
         self.failed = 0
         self.error: RayQueueError | None = None
 
-    def track(self, future: RecordFuture | BatchFuture) -> None:
-        """Follows one more call; waits for old ones when there are very many."""
-        self._pending.append(future)
-        count = len(self._pending)
-        # Looking costs as much as sending: at every line while lines are few, now and then when they pour in.
-        if (count < LOOK_EVERY or not count % LOOK_EVERY) and self._pending[0].done():
-            self.collect(IN_FLIGHT)
-        elif count > IN_FLIGHT:
-            self.collect(IN_FLIGHT // 2)
+    def track(self, futures: Iterable[RecordFuture | BatchFuture]) -> None:
+        """Take futures from the iterable until it ends or a delivery fails."""
+        for future in futures:
+            self._pending.append(future)
+            # Checking a future costs as much as sending a record, so a long queue is checked only now and then.
+            if len(self._pending) < 256 or len(self._pending) % 256 == 0:
+                self.collect(MAX_PENDING - 256)
+                if self.error is not None:
+                    return
 
-    def collect(self, keep: int = 0) -> None:
-        """Counts what is done, and waits until at most `keep` calls are not."""
-        pending = self._pending
-        before = self.total
-        while pending and (len(pending) > keep or pending[0].done()):
+    def collect(self, max_pending: int) -> None:
+        """Count the completed futures, and wait until at most `max_pending` remain."""
+        delivered = 0
+        while self._pending and (len(self._pending) > max_pending or self._pending[0].done()):
             try:
-                result = pending.popleft().result()
+                result = self._pending.popleft().result()
             except RayQueueError as error:
                 self.failed += 1
                 self.error = self.error or error
                 continue
-            if isinstance(result, list):
-                for partition, _, count in result:
-                    self.partitions[partition] += count
-            else:
-                self.partitions[result.partition] += 1
-        self._advance(self.total - before)
+            for partition, _, count in result if isinstance(result, list) else [(result.partition, result.offset, 1)]:
+                self.written[partition] += count
+                delivered += count
+        if delivered:
+            self._advance(delivered)
 
-    def give_up(self) -> None:
-        """Counts what is done, and forgets the rest: whether that was written is not known."""
-        self.collect(len(self._pending))
-        self._pending.clear()
-
-    @property
-    def total(self) -> int:
-        """Records that were written."""
-        return sum(self.partitions.values())
-
-    def text(self) -> str:
-        """For a person: how many, and where."""
-        where = ", ".join(f"{count:,} to partition {partition}" for partition, count in sorted(self.partitions.items()))
-        failed = f"; {self.failed:,} failed" if self.failed else ""
-        return f"{output.count_text(self.total, 'record')} written{': ' + where if where else ''}{failed}"
-
-    def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
-        parts = {str(partition): count for partition, count in sorted(self.partitions.items())}
-        return {"records": self.total, "partitions": parts, "failed": self.failed}
+    def report(self, topic: str, as_json: bool) -> None:
+        """Print the summary."""
+        total = sum(self.written.values())
+        if as_json:
+            partitions = {str(partition): count for partition, count in sorted(self.written.items())}
+            output.write_json({"topic": topic, "records": total, "partitions": partitions, "failed": self.failed})
+        else:
+            failed = f" {output.count_text(self.failed, 'send')} failed." if self.failed else ""
+            output.info(f"Wrote {output.count_text(total, 'record')} to {topic}.{failed}")
 
 
-@click.command(
-    epilog=examples(
-        "echo hello | rayqueue topic produce clicks",
-        "printf 'u1:login\\nu2:logout\\n' | rayqueue topic produce clicks -k :",
-        "cat flights.jsonl | rayqueue topic produce flights --json",
-        'echo \'{"key": "u1", "value": "hi", "headers": [["source", "web"]]}\' | rayqueue topic produce clicks --json',
-        "rayqueue topic consume a -o start -e --json | rayqueue topic produce b --json",
-    ),
-    context_settings={"allow_extra_args": True},  # to say where records come from
-)
-@click.argument("topic")
-@click.option("-k", "--key-separator", metavar="SEP", help="Each line is key SEP value.")
-@click.option("-p", "--partition", type=click.IntRange(min=0), help="Send all to this partition.")
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Each line is a JSON object as `topic consume --json` prints it: key, value, headers, partition, timestamp. "
-    "For a typed topic it may also be the columns alone; its partition is the topic's to choose.",
-)
-@click.option("--acks", type=click.Choice(["all", "1", "0"]), default="all", show_default=True)
-@click.option("--compression", type=click.Choice(["none", "lz4", "zstd"]), default="none", show_default=True)
-@click.option("-q", "--quiet", is_flag=True, help="Say nothing when all went well.")
-@click.option("--summary-json", is_flag=True, help="How many records went where, as JSON on standard output.")
-@connection_options
-def produce(
-    topic: str,
-    key_separator: str | None,
-    partition: int | None,
-    as_json: bool,
-    acks: str,
-    compression: str,
-    quiet: bool,
-    summary_json: bool,
-    connection: Connection,
-) -> None:
-    """Reads lines from standard input and appends each to TOPIC as a record."""
-    if extra := click.get_current_context().args:
-        text = shlex.quote(" ".join(extra))
-        raise click.UsageError(f"records are read from standard input: echo {text} | rayqueue topic produce {topic}")
-    if key_separator == "":
-        raise click.UsageError("--key-separator is empty: give one or more characters")
-    if as_json and key_separator:
-        raise click.UsageError("--key-separator is for plain lines: with --json a line has its own key")
-    lines = sys.stdin.buffer
-    if lines.isatty() and not quiet:
-        output.say("Type lines, end with Ctrl-D.")
-    settings = connection.settings()
-
-    from rayqueue.cli.topic_facts import typed_columns
-    from rayqueue.producer import Producer
-
-    settings |= {"client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
-    columns, key_column = typed_columns(connection, topic)
-    if columns is not None and key_separator:
-        raise click.UsageError(f"topic {topic!r} has columns: give lines of JSON, without --key-separator")
-    with progress_bar("producing", None, wanted=not lines.isatty()) as advance:
-        tally = Tally(advance)
-        producer = Producer(settings)
-        try:
-            _send(producer, topic, lines, tally, key_separator, partition, as_json, columns, key_column)
-            producer.flush()
-            tally.collect()
-        except BaseException:
-            producer.flush(timeout=LAST_FLUSH_S)
-            tally.give_up()
-            if tally.total:
-                output.say(tally.text())
-            raise
-        finally:
-            producer.close(timeout=LAST_FLUSH_S)
-    _finish(tally, quiet, summary_json)
+def _read_chunks(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yield complete lines as soon as they are available, in chunks, each with the number of its first line."""
+    number = 1
+    buffer = bytearray()
+    while data := stream.read1(READ_BYTES):  # type: ignore[attr-defined]
+        end = data.rfind(b"\n") + 1
+        if end:
+            chunk, buffer = bytes(buffer) + data[:end], bytearray()
+            yield number, chunk
+            number += chunk.count(b"\n")
+        buffer += data[end:]
+        if len(buffer) > MAX_LINE_BYTES:
+            raise RecordTooLarge(f"Line {number} is longer than the limit of {output.size_text(MAX_LINE_BYTES)}.")
+    if buffer:
+        yield number, bytes(buffer)
 
 
-def _send(
+def _read_lines(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yield each line without its newline, together with its number."""
+    return itertools.chain.from_iterable(
+        enumerate(chunk.removesuffix(b"\n").split(b"\n"), first) for first, chunk in _read_chunks(stream)
+    )
+
+
+def _send_lines(
     producer: Producer,
     topic: str,
-    lines: IO[bytes],
-    tally: Tally,
-    separator: str | None,
+    stream: IO[bytes],
+    default_key: bytes | None,
+    separator: bytes | None,
+    headers: Headers,
     partition: int | None,
-    as_json: bool,
-    columns: Any,
-    key_column: str,
-) -> None:
-    from rayqueue.cli import produce_lines
+) -> Iterator[RecordFuture]:
+    for number, value in _read_lines(stream):
+        key = default_key
+        if separator and separator in value:
+            key, value = value.split(separator, 1)
+        elif separator and default_key is None:
+            raise SerializationError(
+                f"Line {number} does not contain the key separator {os.fsdecode(separator)!r}. "
+                "Pass --key to set a key for such lines."
+            )
+        yield producer.produce(topic, value, key, partition, headers or None)
 
-    if columns is not None:
-        produce_lines.send_typed(producer, topic, lines, tally, columns, partition, key_column)
-    elif as_json:
-        produce_lines.send_json(producer, topic, lines, tally, partition)
-    else:
-        produce_lines.send_plain(producer, topic, lines, tally, separator, partition)
+
+class _JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
+    """A line of JSON input. `topic` and `offset` are ignored. An empty `Raw` means that the field is absent."""
+
+    value: msgspec.Raw = msgspec.Raw()
+    key: msgspec.Raw = msgspec.Raw()
+    headers: list[tuple[str, msgspec.Raw]] | dict[str, msgspec.Raw] | None = None
+    partition: int | None = None
+    timestamp: int | None = None
+    topic: Any = None
+    offset: Any = None
 
 
-def _finish(tally: Tally, quiet: bool, summary_json: bool) -> None:
-    if summary_json:
-        output.write_json(tally.to_dict())
-    elif not quiet or tally.error is not None:
-        output.say(tally.text())
-    if tally.error is not None:
-        raise tally.error
+def _send_json(
+    producer: Producer,
+    topic: str,
+    stream: IO[bytes],
+    default_key: bytes | None,
+    extra_headers: Headers,
+    partition: int | None,
+) -> Iterator[RecordFuture]:
+    decode = msgspec.json.Decoder(_JsonRecord).decode
+    for number, line in _read_lines(stream):
+        if not line.strip():
+            continue
+        try:
+            record = decode(line)
+            if not record.value and not record.key:
+                raise ValueError("The object has neither a key nor a value")
+            key, value = _json_bytes(record.key), _json_bytes(record.value)
+            pairs = record.headers.items() if isinstance(record.headers, dict) else record.headers or ()
+            headers = [(name, _json_bytes(content)) for name, content in pairs]
+        except (msgspec.DecodeError, TypeError, ValueError) as error:
+            raise SerializationError(
+                f"Line {number} is not a valid record: {error}. "
+                'Expected an object such as {"key": "k", "value": "v", "headers": {"name": "value"}}.'
+            ) from None
+        yield producer.produce(
+            topic,
+            value,
+            default_key if key is None else key,
+            record.partition if partition is None else partition,
+            headers + extra_headers or None,
+            record.timestamp,
+        )
+
+
+def _json_bytes(raw: msgspec.Raw) -> bytes | None:
+    """Convert a JSON field to bytes.
+
+    A string becomes UTF-8, `{"base64": ...}` is decoded, and null becomes `None`. Any other value keeps its JSON text.
+    """
+    value = msgspec.json.decode(raw) if raw else None
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, dict) and set(value) == {"base64"}:
+        return base64.b64decode(value["base64"], validate=True)
+    return bytes(raw)
+
+
+def _send_rows(
+    producer: Producer, topic: str, stream: IO[bytes], schema: pa.Schema, key_column: str, partition: int | None
+) -> Iterator[RecordFuture | BatchFuture]:
+    from rayqueue.cli.json_input import parse_rows
+
+    for first, chunk in _read_chunks(stream):
+        if not chunk.strip():
+            continue
+        table = parse_rows(chunk, schema, first, key_column)
+        if partition is None:
+            yield producer.produce_batch(topic, table)
+            continue
+        for row in table.to_pylist():  # `produce_batch` cannot target a partition.
+            timestamp = row.pop("timestamp", None)
+            yield producer.produce(topic, row, partition=partition, timestamp=timestamp)

@@ -1,93 +1,105 @@
-"""`rayqueue topic ...`: topics and their settings. Producing and consuming have modules of their own."""
+"""The `rayqueue topic` commands that manage topics, their settings and their replicas."""
 
 from __future__ import annotations
 
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import click
 
 from rayqueue.cli import output
 from rayqueue.cli.consume import consume
-from rayqueue.cli.options import Connection, config_option, connection_options, examples, json_option, once
-from rayqueue.cli.partitions import elect_leaders, reassign, reassignments
+from rayqueue.cli.options import Connection, config_option, connection_options, json_option, parse_setting, unique
 from rayqueue.cli.produce import produce
-from rayqueue.config.settings import INT64_MAX
-from rayqueue.errors import TopicAlreadyExists
+from rayqueue.config.settings import INT64_MAX, parse_size
+from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists
 
 if TYPE_CHECKING:
-    from rayqueue.admin import PartitionDescription, TopicDescription
+    from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment, TopicDescription
+    from rayqueue.types import TopicPartition
+
+REASSIGNMENT_POLL_S = 0.5
 
 
-_NEVER = str(INT64_MAX)
+@click.group("topic")
+def topic_commands() -> None:
+    """Manage topics, and produce and consume records."""
 
 
-@click.group()
-def topic() -> None:
-    """Topics: list, create, describe, delete, change; produce to them and consume from them."""
+topic_commands.add_command(produce)
+topic_commands.add_command(consume)
 
 
-topic.add_command(produce)
-topic.add_command(consume)
-topic.add_command(reassign)
-topic.add_command(reassignments)
-topic.add_command(elect_leaders)
-
-
-@topic.command("list", epilog=examples("rayqueue topic list", "rayqueue topic list --json | jq -r '.[].name'"))
-@click.option("--internal", is_flag=True, help="rayqueue's own topics, too.")
+@topic_commands.command("list")
+@click.option("--internal", is_flag=True, help="Include the internal topics of rayqueue.")
 @json_option
 @connection_options
 def list_topics(internal: bool, as_json: bool, connection: Connection) -> None:
-    """Lists topics with their partitions, records and sizes.
+    """List topics with their record counts and sizes.
 
-    Records are counted as end offset minus start offset: for a compacted topic that is an upper bound.
+    The record count is the end offset minus the start offset. A compacted topic can contain fewer records.
+
+    Examples:
+
+    \b
+        rayqueue topic list
+        rayqueue topic list --json | jq -r '.[].name'
     """
     with connection.admin() as admin:
         topics = admin.describe_topics(internal=internal)
     if as_json:
-        keys = ("name", "topic_id", "internal", "replication_factor", "records", "size", "key_column")
-        summaries = [(t, t.to_dict()) for t in topics]
-        output.write_json(
-            [
-                {**{key: d[key] for key in keys}, "partitions": len(t.partitions), "schema": d["schema"]}
-                for t, d in summaries
-            ]
-        )
-        return
-    if not topics:
-        output.say("There are no topics. Create one: rayqueue topic create NAME")
-        return
-    rows = [
-        (t.name, len(t.partitions), t.replication_factor, _number(t.records), output.size_text(t.size), _kind(t))
-        for t in topics
-    ]
-    columns = ("TOPIC", "PARTITIONS", "REPLICAS", "RECORDS", "SIZE", "KIND")
-    output.table(columns, rows, right=("PARTITIONS", "REPLICAS", "RECORDS", "SIZE"))
+        fields = ("name", "topic_id", "internal", "replication_factor", "records", "size", "key_column", "schema")
+        descriptions = [topic.to_dict() for topic in topics]
+        output.write_json([{**{f: d[f] for f in fields}, "partitions": len(d["partitions"])} for d in descriptions])
+    elif not topics:
+        output.info("There are no topics. Create one with 'rayqueue topic create NAME'.")
+    else:
+        numeric = ("PARTITIONS", "REPLICAS", "RECORDS", "SIZE")
+        rows = [
+            (t.name, len(t.partitions), t.replication_factor, t.records, output.size_text(t.size), _record_type(t))
+            for t in topics
+        ]
+        output.table(("TOPIC", *numeric, "TYPE"), rows, right=numeric)
 
 
-@topic.command(
-    epilog=examples(
-        "rayqueue topic create clicks --partitions 3 --config retention.ms=86400000",
-        "rayqueue topic create flights -p 6 --schema 'tailnum:string,delay:double,day:date32' --key-column tailnum",
-        "rayqueue topic create trips --schema-file trips.parquet",
-    )
-)
+@topic_commands.command()
 @click.argument("name")
-@click.option("-p", "--partitions", type=click.IntRange(min=1), default=1, show_default=True)
 @click.option(
-    "-r", "--replication-factor", type=click.IntRange(min=1), help="Replicas of each; else the cluster's default."
+    "-p",
+    "--partitions",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of partitions.",
 )
-@config_option("A topic setting, such as retention.ms=3600000")
 @click.option(
-    "--schema", metavar="NAME:TYPE,...", help="Columns of a typed topic; without it records have key and value."
+    "-r",
+    "--replication-factor",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of replicas of each partition. Default: the cluster's default.replication.factor.",
+)
+@config_option("Set a topic setting, such as retention.ms=7d.")
+@click.option(
+    "--schema",
+    metavar="NAME:TYPE,...",
+    help="Create a typed topic with these columns. Types use their Arrow names, such as int64, double, string, "
+    "timestamp[ms, UTC] and list<float>. Default: records have a key and a value in bytes.",
 )
 @click.option(
     "--schema-file",
     type=click.Path(exists=True, dir_okay=False),
-    help="Columns as in this file: JSON, Parquet or Arrow.",
+    metavar="PATH",
+    help='Create a typed topic with the columns of this Parquet or Arrow file, or of a JSON file such as {"id": '
+    '"int64"}.',
 )
-@click.option("--key-column", help="The column that keys a typed topic's records.")
-@click.option("--exist-ok", is_flag=True, help="Do nothing when an equal topic exists.")
+@click.option(
+    "--key-column", metavar="COLUMN", help="Column of a typed topic to use as the record key. Default: no key."
+)
+@click.option("--exist-ok", is_flag=True, help="Succeed if the topic already exists with the same definition.")
 @json_option
 @connection_options
 def create(
@@ -102,107 +114,139 @@ def create(
     as_json: bool,
     connection: Connection,
 ) -> None:
-    """Creates the topic NAME; returns when every partition has a leader."""
-    if schema and schema_file:
-        raise click.UsageError("give --schema or --schema-file, not both")
-    columns = None
-    if schema or schema_file:
-        from rayqueue.cli.schema_text import parse_schema, read_schema_file
+    """Create a topic.
 
-        columns = parse_schema(schema) if schema else read_schema_file(schema_file or "")
+    The command returns when every partition has a leader.
+
+    Examples:
+
+    \b
+        rayqueue topic create clicks --partitions 3 -c retention.ms=7d
+        rayqueue topic create flights --schema 'tailnum:string,delay:double' --key-column tailnum
+        rayqueue topic create trips --schema-file trips.parquet
+    """
+    if schema is not None and schema_file is not None:
+        raise click.UsageError("--schema cannot be used with --schema-file.")
+    from rayqueue.cli.schema import parse_schema, read_schema_file
+
+    columns = None
+    if schema is not None:
+        columns = parse_schema(schema)
+    elif schema_file is not None:
+        columns = read_schema_file(schema_file)
     with connection.admin() as admin:
+        existed = exist_ok and name in admin.list_topics()
         try:
             admin.create_topic(name, partitions, replication_factor, config, columns, key_column, exist_ok)
         except TopicAlreadyExists:
             if exist_ok:
                 raise
-            raise TopicAlreadyExists(
-                f"there is a topic {name!r}: delete it first, or use it (--exist-ok, when it is as asked for)"
-            ) from None
-        if as_json:
-            output.write_json(admin.describe_topic(name).to_dict())
-            return
-    output.write(f"Created topic {name} with {output.count_text(partitions, 'partition')}.")
+            raise TopicAlreadyExists(f"Topic {name!r} already exists. Pass --exist-ok to accept that.") from None
+        topic = admin.describe_topic(name)
+    if as_json:
+        output.write_json(topic.to_dict())
+    elif existed:
+        output.write(f"Topic {name} already exists.")
+    else:
+        size = output.count_text(partitions, "partition")
+        output.write(f"Created topic {name} with {size} and replication factor {topic.replication_factor}.")
 
 
-@topic.command(epilog=examples("rayqueue topic describe clicks", "rayqueue topic describe clicks --json | jq .records"))
+@topic_commands.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @json_option
 @connection_options
 def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
-    """Shows topics: partitions, leaders, replicas, offsets, sizes, columns and settings.
+    """Show the partitions, columns and settings of topics.
 
-    Records are counted as end offset minus start offset: for a compacted topic that is an upper bound.
+    ISR lists the in-sync replicas. START is the first available offset, and END is the offset of the next record. With
+    --json, the result is an object for one topic and a list for several.
+
+    Examples:
+
+    \b
+        rayqueue topic describe clicks
+        rayqueue topic describe clicks --json | jq .records
     """
     with connection.admin() as admin:
         topics = admin.describe_topics(names)
-        configs = {name: admin.describe_topic_config(name) for name in names}
+        configs = {name: admin.describe_topic_config(name).values() for name in names}
     if as_json:
-        found = []
-        for one in topics:
-            described = one.to_dict()
-            described["configs"] = {entry.name: entry.to_dict() for entry in configs[one.name].values()}
-            found.append(described)
-        output.write_json(found[0] if len(found) == 1 else found)
+        results = [
+            {**topic.to_dict(), "configs": {entry.name: entry.to_dict() for entry in configs[topic.name]}}
+            for topic in topics
+        ]
+        output.write_json(results[0] if len(results) == 1 else results)
         return
-    for number, one in enumerate(topics):
-        if number:
+    for index, topic in enumerate(topics):
+        if index:
             output.write("")
-        _show(one)
-        rows = [(e.name, "never" if e.value == _NEVER else e.value, e.source) for e in configs[one.name].values()]
-        output.write("")
-        output.table(("SETTING", "VALUE", "FROM"), rows)
-
-
-def _show(one: TopicDescription) -> None:
-    records, size = output.count_text(one.records, "record"), output.size_text(one.size)
-    output.write(f"{one.name}: {output.count_text(len(one.partitions), 'partition')}, {records}, {size}")
-    output.write(f"id {one.topic_id}, replication factor {one.replication_factor}, {_kind(one)}")
-    output.write("")
-    columns = ("PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR", "START", "END", "RECORDS", "SIZE", "SEGMENTS")
-    output.table(
-        columns, [_partition_row(p) for p in one.partitions], right=("START", "END", "RECORDS", "SIZE", "SEGMENTS")
-    )
-    for p in one.partitions:
-        if p.error:
-            output.say(f"partition {p.partition}: {p.error}")
-    if one.schema is not None:
+        _print_topic(topic)
         output.write("")
         rows = [
-            (f.name, f.type, "" if f.nullable else "not null", "key" if f.name == one.key_column else "")
-            for f in one.schema
+            (e.name, "never" if e.value == str(INT64_MAX) else e.value or None, e.source) for e in configs[topic.name]
         ]
-        output.table(("COLUMN", "TYPE", "", ""), rows)
+        output.table(("SETTING", "VALUE", "SOURCE"), rows)
 
 
-def _partition_row(p: PartitionDescription) -> tuple[object, ...]:
-    leader = "none" if p.leader < 0 else p.leader
-    replicas, isr = (",".join(map(str, ids)) for ids in (p.replicas, p.isr))
-    offsets = (_number(p.start_offset), _number(p.end_offset), _number(p.records))
-    return (p.partition, leader, p.leader_epoch, replicas, isr, *offsets, output.size_text(p.size), _number(p.segments))
+def _print_topic(topic: TopicDescription) -> None:
+    partitions, records = (
+        output.count_text(len(topic.partitions), "partition"),
+        output.count_text(topic.records, "record"),
+    )
+    output.write(f"Topic {topic.name}: {partitions}, {records}, {output.size_text(topic.size)}")
+    output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {_record_type(topic)}\n")
+    numeric = ("START", "END", "RECORDS", "SIZE", "SEGMENTS")
+    rows = [
+        (
+            *(p.partition, "none" if p.leader < 0 else p.leader, p.leader_epoch, _ids(p.replicas), _ids(p.isr)),
+            *(p.start_offset, p.end_offset, p.records, output.size_text(p.size), p.segments),
+        )
+        for p in topic.partitions
+    ]
+    output.table(("PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR", *numeric), rows, right=numeric)
+    for partition in topic.partitions:
+        if partition.error:
+            output.info(f"Warning: partition {partition.partition}: {partition.error}")
+    if topic.schema is not None:
+        output.write("")
+        columns = [
+            (field.name, field.type, "yes" if field.nullable else "no", "yes" if field.name == topic.key_column else "")
+            for field in topic.schema
+        ]
+        output.table(("COLUMN", "TYPE", "NULLABLE", "KEY"), columns)
 
 
-def _number(value: int | None) -> str | None:
-    return None if value is None else f"{value:,}"
+def _record_type(topic: TopicDescription) -> str:
+    return "bytes" if topic.schema is None else f"typed ({output.count_text(len(topic.schema), 'column')})"
 
 
-def _kind(one: TopicDescription) -> str:
-    if one.schema is None:
-        return "key, value"
-    keyed = f", key {one.key_column}" if one.key_column else ""
-    return output.count_text(len(one.schema), "column") + keyed
+def _ids(broker_ids: Iterable[int]) -> str:
+    return ",".join(map(str, broker_ids)) or "-"
 
 
-@topic.command(epilog=examples("rayqueue topic delete clicks", "rayqueue topic delete old1 old2 --yes"))
+@topic_commands.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
 @json_option
 @connection_options
 def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connection) -> None:
-    """Deletes topics with all their records, for good."""
-    if not yes:
-        _confirm(f"Delete {', '.join(names)} and all records?")
+    """Permanently delete topics and all their records.
+
+    If one of the topics does not exist, nothing is deleted.
+
+    Examples:
+
+    \b
+        rayqueue topic delete clicks
+        rayqueue topic delete old1 old2 --yes
+    """
+    names = tuple(dict.fromkeys(names))
     with connection.admin() as admin:
+        for name in names:
+            admin.describe_topic_config(name)  # Raises if the topic does not exist.
+        if not yes:
+            _confirm(f"Permanently delete {', '.join(names)} and all records?")
         for name in names:
             admin.delete_topic(name)
             if not as_json:
@@ -212,70 +256,279 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
 
 
 def _confirm(question: str) -> None:
-    """Goes on after a yes only; where nobody answers (a script, an empty pipe) that is a usage error."""
+    """Ask for confirmation and abort unless the answer is yes. Input that ends without an answer is a usage error."""
     try:
-        agreed = click.confirm(question, err=True)
+        confirmed = click.confirm(question, err=True)
     except click.Abort as abort:
+        output.info("")
         if isinstance(abort.__context__, KeyboardInterrupt):
-            raise
-        raise click.UsageError(
-            "nobody answered, so nothing was deleted; to delete without a question give --yes"
-        ) from None
-    if not agreed:
+            raise KeyboardInterrupt from None
+        raise click.UsageError("Nothing was deleted. Pass --yes to delete without confirmation.") from None
+    if not confirmed:
         raise click.Abort
 
 
-@topic.command(
-    "alter-config",
-    epilog=examples(
-        "rayqueue topic alter-config clicks retention.ms=60000 segment.bytes=1048576",
-        "rayqueue topic alter-config clicks --reset retention.ms",
-    ),
-)
+@topic_commands.command("alter-config")
 @click.argument("name")
-@click.argument("settings", nargs=-1, metavar="NAME=VALUE...")
-@click.option("--reset", multiple=True, metavar="NAME", help="Take this setting back to its default; may be repeated.")
+@click.argument("settings", nargs=-1, metavar="[SETTING=VALUE]...")
+@config_option("Change a topic setting. This is the same as passing it as an argument.")
+@click.option("--reset", multiple=True, metavar="SETTING", help="Restore the default of a setting. Can be repeated.")
 @json_option
 @connection_options
 def alter_config(
-    name: str, settings: tuple[str, ...], reset: tuple[str, ...], as_json: bool, connection: Connection
+    name: str,
+    settings: tuple[str, ...],
+    config: dict[str, str],
+    reset: tuple[str, ...],
+    as_json: bool,
+    connection: Connection,
 ) -> None:
-    """Changes settings of the topic NAME. In effect at every replica when the command returns."""
-    changes = _changes(settings, reset)
+    """Change the settings of a topic.
+
+    The changes are in effect on every running replica when the command returns.
+
+    Examples:
+
+    \b
+        rayqueue topic alter-config clicks retention.ms=12h retention.bytes=1GiB
+        rayqueue topic alter-config clicks --reset retention.ms
+    """
+    pairs = [*map(parse_setting, settings), *config.items(), *((setting, None) for setting in reset)]
+    changes = unique((setting.replace("_", "."), value) for setting, value in pairs)
+    if not changes:
+        raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
     with connection.admin() as admin:
         admin.alter_topic_config(name, changes)
         entries = admin.describe_topic_config(name)
-    changed = [entries[key] for key in sorted(entries) if key in {k.replace("_", ".") for k in changes}]
     if as_json:
-        output.write_json({entry.name: entry.to_dict() for entry in changed})
-        return
-    for entry in changed:
-        output.write(f"{entry.name}={entry.value} ({entry.source})")
+        output.write_json({setting: entries[setting].to_dict() for setting in sorted(changes)})
+    else:
+        rows = [(setting, entries[setting].value, entries[setting].source) for setting in sorted(changes)]
+        output.table(("SETTING", "VALUE", "SOURCE"), rows)
 
 
-def _changes(settings: tuple[str, ...], reset: tuple[str, ...]) -> dict[str, str | None]:
-    """The settings by name; None: to be reset."""
-    given: list[tuple[str, str | None]] = [(key, None) for key in reset]
-    for text in settings:
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise click.UsageError(f"{text!r} is not name=value; to take a setting back use --reset {text}")
-        given.append((key.strip(), value.strip()))
-    if not given:
-        raise click.UsageError("give name=value, or --reset name")
-    return once(given)
-
-
-@topic.command("add-partitions", epilog=examples("rayqueue topic add-partitions clicks 6    # six in all"))
+@topic_commands.command("add-partitions")
 @click.argument("name")
 @click.argument("total", type=click.IntRange(min=1))
 @json_option
 @connection_options
 def add_partitions(name: str, total: int, as_json: bool, connection: Connection) -> None:
-    """Adds partitions to the topic NAME, up to TOTAL. Keyed records may land elsewhere from then on."""
+    """Increase the number of partitions of a topic to TOTAL.
+
+    Existing records stay where they are. New records with the same key can go to a different partition.
+
+    Examples:
+
+    \b
+        rayqueue topic add-partitions clicks 6
+    """
     with connection.admin() as admin:
         admin.create_partitions(name, total)
         if as_json:
             output.write_json(admin.describe_topic(name).to_dict())
-            return
-    output.write(f"Topic {name} has {total} partitions now.")
+        else:
+            output.write(f"Topic {name} now has {total} partitions.")
+
+
+def _parse_assignment(text: str) -> tuple[int, list[int]]:
+    """Convert `0=1,2,3` to `(0, [1, 2, 3])`."""
+    number, _, broker_ids = text.partition("=")
+    try:
+        return int(number), [int(broker_id) for broker_id in broker_ids.split(",")]
+    except ValueError:
+        raise click.UsageError(f"Expected a number and a list of broker IDs such as 0=1,2,3, got {text!r}.") from None
+
+
+def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    try:
+        rate = int(text) if text.isdecimal() else parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(f"Expected {error}, got {text!r}.") from None
+    if rate == 0:
+        raise click.BadParameter("The rate must be at least 1 byte per second.")
+    return rate
+
+
+@topic_commands.command()
+@click.argument("name", required=False)
+@click.argument("assignments", nargs=-1, metavar="[PARTITION=BROKER,...]...")
+@click.option(
+    "--replace",
+    metavar="OLD=NEW,...",
+    help="Move all replicas off broker OLD. Each goes to the eligible NEW broker with the fewest replicas. Applies to "
+    "all topics unless you name one.",
+)
+@click.option("--cancel", is_flag=True, help="Cancel the topic's reassignments that are in progress.")
+@click.option(
+    "--throttle",
+    metavar="BYTES",
+    callback=_parse_rate,
+    help="Maximum rate at which each leader process copies data to new replicas, in bytes per second. Sizes such as "
+    "50MiB are accepted. Default: no limit.",
+)
+@click.option("--wait", is_flag=True, help="Wait until the reassignment is complete.")
+@json_option
+@connection_options
+def reassign(
+    name: str | None,
+    assignments: tuple[str, ...],
+    replace: str | None,
+    cancel: bool,
+    throttle: int | None,
+    wait: bool,
+    as_json: bool,
+    connection: Connection,
+) -> None:
+    """Move partitions to other brokers, or change their replication factor.
+
+    List the new replicas of each partition by broker ID, with the preferred leader first. The old replicas are deleted
+    once the new ones are in sync. Clients can produce and consume during the move.
+
+    Examples:
+
+    \b
+        rayqueue topic reassign clicks 0=1,2,3 1=2,3,1
+        rayqueue topic reassign clicks 0=1,2,3 --throttle 50MiB --wait
+        rayqueue topic reassign --replace 0=1,2,3 --wait
+        rayqueue topic reassign clicks --cancel
+    """
+    if [bool(assignments), replace is not None, cancel].count(True) != 1:
+        raise click.UsageError("Pass exactly one of: a topic with PARTITION=BROKER,... arguments, --replace, --cancel.")
+    if name is None and replace is None:
+        raise click.UsageError("Missing argument 'NAME'.")
+    replacement = None if replace is None else _parse_assignment(replace)
+    targets = unique(map(_parse_assignment, assignments))
+    with connection.admin() as admin:
+        if name is not None:
+            admin.describe_topic_config(name)  # Raises if the topic does not exist.
+        if cancel:
+            cancelled = _in_progress(admin, name)
+            admin.reassign_partitions(dict.fromkeys(cancelled), throttle)
+            count = len(cancelled)
+        else:
+            plan = {(name or "", partition): replicas for partition, replicas in targets.items()}
+            if replacement is not None:
+                plan = _plan_replacement(admin, name, *replacement)
+            if plan:
+                admin.reassign_partitions(plan, throttle)
+            count = len(plan)
+        while (remaining := _in_progress(admin, name)) and wait:
+            time.sleep(REASSIGNMENT_POLL_S)
+    if not as_json:
+        verb = "Cancelled" if cancel else "Started" if remaining else "Completed"
+        output.write(f"{verb} the reassignment of {output.count_text(count, 'partition')}.")
+    if as_json or remaining:
+        _print_reassignments(remaining, as_json)
+
+
+def _plan_replacement(
+    admin: AdminClient, name: str | None, old: int, candidates: list[int]
+) -> dict[tuple[str, int], list[int]]:
+    """Return new replica lists in which the least loaded candidate takes the place of broker `old`."""
+    known = sorted(broker.broker_id for broker in admin.describe_cluster().brokers)
+    if unknown := [broker for broker in (old, *candidates) if broker not in known]:
+        raise InvalidReplicaAssignment(f"Broker {unknown[0]} is not in the cluster. The brokers are {_ids(known)}.")
+    topics = admin.describe_topics(internal=True)
+    load = Counter(broker for topic in topics for p in topic.partitions for broker in _target_replicas(p))
+    plan = {}
+    for topic in topics:
+        for partition in topic.partitions:
+            if name not in (None, topic.name) or old not in partition.replicas:
+                continue
+            replicas = _target_replicas(partition)
+            # A move that is already in progress is requested again unchanged, so that the new throttle applies to it.
+            if old not in partition.removing:
+                eligible = [broker for broker in candidates if broker not in partition.replicas]
+                if not eligible:
+                    raise click.UsageError(
+                        f"Cannot move {topic.name}-{partition.partition} off broker {old}, because it already has "
+                        f"replicas on brokers {_ids(partition.replicas)}. Add another broker to --replace."
+                    )
+                new = min(eligible, key=lambda broker: load[broker])
+                load[new] += 1
+                replicas = [new if broker == old else broker for broker in replicas]
+            plan[topic.name, partition.partition] = replicas
+    return plan
+
+
+def _target_replicas(partition: PartitionDescription) -> list[int]:
+    """Return the replicas that a partition has after its current reassignment.
+
+    The metadata does not record their order. Added replicas take the positions of removed ones, as with `--replace`.
+    """
+    adding = iter(partition.adding)
+    original = [broker for broker in partition.replicas if broker not in partition.adding]
+    replaced = [next(adding, None) if broker in partition.removing else broker for broker in original]
+    return [broker for broker in (*replaced, *adding) if broker is not None]
+
+
+def _in_progress(admin: AdminClient, name: str | None) -> dict[TopicPartition, PartitionReassignment]:
+    return {tp: move for tp, move in admin.list_partition_reassignments().items() if name in (None, tp.topic)}
+
+
+def _print_reassignments(moves: Mapping[TopicPartition, PartitionReassignment], as_json: bool) -> None:
+    if as_json:
+        output.write_json([{"topic": tp.topic, "partition": tp.partition, **m.to_dict()} for tp, m in moves.items()])
+    elif not moves:
+        output.info("No reassignments are in progress.")
+    else:
+        rows = [
+            (tp.topic, tp.partition, _ids(move.replicas), _ids(move.adding), _ids(move.removing), _ids(move.isr))
+            for tp, move in moves.items()
+        ]
+        output.table(("TOPIC", "PARTITION", "REPLICAS", "ADDING", "REMOVING", "ISR"), rows)
+
+
+@topic_commands.command()
+@json_option
+@connection_options
+def reassignments(as_json: bool, connection: Connection) -> None:
+    """List the partition reassignments that are in progress.
+
+    Examples:
+
+    \b
+        rayqueue topic reassignments
+    """
+    with connection.admin() as admin:
+        _print_reassignments(_in_progress(admin, None), as_json)
+
+
+@topic_commands.command("elect-leaders")
+@click.argument("name", required=False)
+@click.argument("partitions", nargs=-1, type=click.IntRange(min=0), metavar="[PARTITION]...")
+@click.option(
+    "--unclean",
+    is_flag=True,
+    help="Elect any running replica for partitions that have no leader. This can lose acknowledged records.",
+)
+@json_option
+@connection_options
+def elect_leaders(
+    name: str | None, partitions: tuple[int, ...], unclean: bool, as_json: bool, connection: Connection
+) -> None:
+    """Move partition leadership back to the preferred replicas.
+
+    The preferred replica is the first in the replica list. It becomes the leader only if it is in sync. The command
+    applies to all topics unless you name a topic or some of its partitions.
+
+    Examples:
+
+    \b
+        rayqueue topic elect-leaders
+        rayqueue topic elect-leaders clicks 0 --unclean
+    """
+    if unclean and name is None:
+        raise click.UsageError("--unclean requires a topic name, because it can lose acknowledged records.")
+    with connection.admin() as admin:
+        selected = None
+        if name is not None:
+            numbers = partitions or [p.partition for p in admin.describe_topic(name).partitions]
+            selected = [(name, number) for number in numbers]
+        moved = admin.elect_leaders(selected, unclean)
+    if as_json:
+        output.write_json({"moved": moved})
+    else:
+        output.write(f"Changed the leader of {output.count_text(moved, 'partition')}.")

@@ -15,9 +15,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rayqueue.cli.json_rows import parse_rows
-from rayqueue.cli.record_format import render_json
-from rayqueue.cli.record_sinks import rows
+from rayqueue.cli.formatting import format_json, table_records
+from rayqueue.cli.json_input import parse_rows
 from rayqueue.client.producer.encoding.rows import RowChecker, rows_to_columns
 from rayqueue.client.producer.encoding.tables import as_table, fit_table
 from rayqueue.errors import SchemaMismatch
@@ -153,7 +152,7 @@ def as_frame(column: pa.Array, schema: pa.Schema) -> pa.Array:
 
 
 def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
-    printed = b"".join(map(render_json, rows(pa.table({"x": column, "timestamp": [0] * len(column)}))))
+    printed = b"".join(map(format_json, table_records(pa.table({"x": column, "timestamp": [0] * len(column)}))))
     return batch_of(parse_rows(printed, pa.schema([schema.field("x")]), 1), schema)
 
 

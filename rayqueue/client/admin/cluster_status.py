@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import textwrap
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any
+
+WIDTH = 100
 
 
 @dataclass(frozen=True)
@@ -99,7 +102,7 @@ class GroupStatus:
     """A consumer group.
 
     Attributes:
-        state: as in `GroupSummary`. lag: records it has yet to read where it has committed; None: not known.
+        state: as in `GroupSummary`. lag: as in `GroupDescription`.
     """
 
     group: str
@@ -199,111 +202,183 @@ class ClusterStatus:
         ]
         return {**dataclasses.asdict(self), "topics": topics, "healthy": self.healthy, **counts}
 
-    def _voters(self) -> str:
-        if not self.voters:
-            return ""
-        spare = (len(self.voters) - 1) // 2
-        survives = f"any {spare} of them may go" if spare else "none of them may go"
-        return f", voters {_ids(self.voters)} ({survives})"
+    def format(self, verbose: bool = False) -> str:
+        """Format the status as text that fits 100 columns. A longer file path or address is not split.
 
-    def __repr__(self) -> str:
+        Args:
+            verbose: Whether to include every process and every partition.
+        """
         title = f"{self.name} ({self.cluster_id})" if self.name else self.cluster_id
-        lines = [
-            f"cluster {title}: {'healthy' if self.healthy else 'NOT healthy'}",
-            f"  bootstrap servers  {self.bootstrap_servers or '(none yet)'}" + (" (with a token)" * self.needs_token),
-            *([f"  data directory     {self.data_dir}"] if self.data_dir else []),
-            f"  metadata           index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}"
-            + self._voters(),
-            f"  topics             {len(self.topics)} with {self.partitions} partitions, "
-            f"{len(self.under_replicated)} under-replicated, {len(self.under_min_isr)} below min.insync.replicas, "
-            f"{len(self.offline)} offline, {len(self.reassigning)} being reassigned",
-        ]
-        rows = [("PROCESS", "STATE", "ENDPOINT", "PID", "STARTED", "NODE", "DATA", "LOG")]
-        for p in self.processes:
-            coordinator = f"coordinator {p.coordinator_id}" if p.coordinator_id >= 0 else "coordinator"
-            names = {"coordinator": coordinator, "broker": f"broker {p.broker_id}"}
-            names |= {"standby": "  standby", "groups": "  groups"}
-            name = names.get(p.role, f"  replica {p.slot}")
-            process = (str(p.pid or ""), _time(p.started_ms), p.node_id[:8], p.data_dir, p.log_file)
-            rows.append((name, p.standing if p.standing and p.state == "running" else p.state, p.endpoint, *process))
-        lines += _table(rows)
-        partitions = [("TOPIC", "PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR")]
-        for topic in self.topics:
-            for one in topic.partitions:
-                leader = "none" if one.leader < 0 else f"{one.leader}{' (offline)' * one.offline}"
-                eligible = f" (eligible {_ids(one.elr)})" if one.elr else ""
-                where = (_replicas(one), _ids(one.isr) + eligible)
-                partitions.append((topic.name, str(one.partition), leader, str(one.leader_epoch), *where))
-        if self.topics:
-            lines += _table(partitions)
-        if self.groups:
-            groups = [(g.group, g.state, str(g.members), "-" if g.lag is None else f"{g.lag}") for g in self.groups]
-            lines += _table([("GROUP", "STATE", "MEMBERS", "LAG"), *groups])
+        lines = _wrap(f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}.", "", "  ")
+        problem_counts = {
+            "offline": self.offline,
+            "under-replicated": self.under_replicated,
+            "below min.insync.replicas": self.under_min_isr,
+            "being reassigned": self.reassigning,
+        }
+        counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
+        fields = {
+            "Bootstrap servers": self.bootstrap_servers or "none",
+            "Token": "required" if self.needs_token else "",
+            "Data directory": self.data_dir,
+            "Partitions": ", ".join([f"{self.partitions} total", *counts]),
+        }
+        if verbose:
+            fields["Metadata"] = f"index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}"
+            if self.voters:
+                fields["Voters"] = f"coordinators {_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
+        for label, value in fields.items():
+            prefix = f"  {label:<19}"
+            # The bootstrap servers stay on one line if they fit, so that they can be copied.
+            text = value.replace(",", ", ") if label == "Bootstrap servers" and len(prefix + value) > WIDTH else value
+            lines += _wrap(text, prefix, " " * len(prefix))
+
+        lines += self._process_details() if verbose else self._process_summary()
+        lines += self._partition_details() if verbose else self._topic_summary()
+        groups = [(g.group, g.state, g.members, "-" if g.lag is None else g.lag) for g in self.groups]
+        lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
         if self.more_groups:
-            lines.append(f"  and {self.more_groups} groups more: `rayqueue group list`")
-        lines += [f"  ! {problem}" for problem in self.problems]
+            lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
+        if self.problems:
+            lines += ["", "Problems:", *(line for problem in self.problems for line in _wrap(problem, "  - ", "    "))]
         return "\n".join(lines)
 
+    def __repr__(self) -> str:
+        return self.format()
 
-def _time(ms: int) -> str:
-    """A moment in UTC, "" for none."""
-    return datetime.fromtimestamp(ms / 1000, timezone.utc).strftime("%Y-%m-%d %H:%M:%SZ") if ms else ""
+    def _process_summary(self) -> list[str]:
+        rows = [_process_row(p) for p in self.processes if p.role in ("coordinator", "broker")]
+        return _table(("PROCESS", "STATE", "ENDPOINT", "NODE"), rows)
+
+    def _process_details(self) -> list[str]:
+        rows = [(*_process_row(p), p.pid or "-", _utc(p.started_ms)) for p in self.processes]
+        lines = _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "PID", "STARTED"), rows)
+        for heading, paths in (
+            ("Directories", [(p, p.data_dir) for p in self.processes if p.data_dir]),
+            ("Log files", [(p, p.log_file) for p in self.processes if p.log_file]),
+        ):
+            if paths:
+                lines += ["", f"{heading}:", *(f"  {_process_name(p):<20}{path}" for p, path in paths)]
+        return lines
+
+    def _topic_summary(self) -> list[str]:
+        rows = [
+            (
+                topic.name,
+                len(topic.partitions),
+                max((len(p.replicas) - len(p.adding) for p in topic.partitions), default=0),
+                sum(p.under_replicated for p in topic.partitions),
+                sum(p.offline for p in topic.partitions),
+            )
+            for topic in self.topics
+        ]
+        return _table(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFLINE"), rows)
+
+    def _partition_details(self) -> list[str]:
+        rows = [
+            (
+                topic.name,
+                p.partition,
+                "none" if p.leader < 0 else f"{p.leader} (offline)" if p.offline else p.leader,
+                p.leader_epoch,
+                _replicas(p),
+                _ids(p.isr) + (f" (eligible {_ids(p.elr)})" if p.elr else ""),
+            )
+            for topic in self.topics
+            for p in topic.partitions
+        ]
+        return _table(("TOPIC", "PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"), rows)
+
+
+def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[str]) -> list[str]:
+    """Describe each process that has a problem. Processes that were lost with a node share one message.
+
+    Args:
+        processes: The processes by actor name.
+        nodes: The IDs of the live Ray nodes.
+    """
+    lost: dict[str, list[str]] = {}
+    for p in processes.values():
+        if p.role in ("coordinator", "broker") and p.state == "gone" and p.node_id and p.node_id not in nodes:
+            lost.setdefault(p.node_id, []).append(_process_name(p))
+    problems = [
+        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node, or replace the node."
+        for node_id, names in lost.items()
+    ]
+    for actor, p in processes.items():
+        if (p.role, p.state) == ("standby", "starting") or (p.state == "gone" and p.node_id in lost):
+            continue  # The cluster does not need a standby to serve requests, and lost nodes are listed above.
+        if p.state != "running":
+            verb = "has" if p.state == "failed" else "is"
+            problems.append(f"{actor} {verb} {p.state}" + (f": {p.problem}" if p.problem else "."))
+        elif p.problem:
+            problems.append(f"{actor}: {p.problem}")
+    return problems
+
+
+def partition_problems(status: ClusterStatus) -> list[str]:
+    """Describe the partitions that have problems, with one message per kind of problem and the most severe first."""
+    kinds = (
+        ("Offline partitions", status.offline),
+        ("Partitions that may have lost acknowledged records in an unclean election", status.unclean),
+        ("Partitions below min.insync.replicas, which reject writes with acks=all", status.under_min_isr),
+        ("Under-replicated partitions", status.under_replicated),
+    )
+    problems = []
+    for label, partitions in kinds:
+        if partitions:
+            names = ", ".join(f"{topic}-{partition}" for topic, partition in partitions[:5])
+            problems.append(f"{label}: {names}" + (f" and {len(partitions) - 5} more" if len(partitions) > 5 else ""))
+    return problems
+
+
+def _process_name(process: ProcessStatus) -> str:
+    if process.role == "coordinator":
+        return f"coordinator {process.coordinator_id}" if process.coordinator_id >= 0 else "coordinator"
+    suffix = {"broker": "", "replica": f" replica {process.slot}"}.get(process.role, f" {process.role}")
+    return f"broker {process.broker_id}{suffix}"
+
+
+def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
+    state = process.standing if process.standing and process.state == "running" else process.state
+    return _process_name(process), state, process.endpoint or "-", process.node_id[:8] or "-"
+
+
+def _utc(timestamp_ms: int) -> str:
+    if not timestamp_ms:
+        return "-"
+    return datetime.fromtimestamp(timestamp_ms / 1000, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _ids(ids: list[int]) -> str:
     return ",".join(map(str, ids))
 
 
-def _replicas(one: PartitionStatus) -> str:
-    """0,-1,+2: 1 will be removed, 2 is being added."""
-    signs = {**dict.fromkeys(one.removing, "-"), **dict.fromkeys(one.adding, "+")}
-    return ",".join(f"{signs.get(broker_id, '')}{broker_id}" for broker_id in one.replicas)
+def _replicas(partition: PartitionStatus) -> str:
+    """Format the replicas as in "0,-1,+2", where a reassignment removes broker 1 and adds broker 2."""
+    signs = {**dict.fromkeys(partition.removing, "-"), **dict.fromkeys(partition.adding, "+")}
+    return ",".join(f"{signs.get(broker_id, '')}{broker_id}" for broker_id in partition.replicas)
 
 
-def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[str]) -> list[str]:
-    """What is wrong with processes: a line for each, but one for all that went with a node.
-
-    Args:
-        processes: by the name of the actor. nodes: ids of those that are there.
-    """
-    lost: dict[str, list[str]] = {}
-    for one in processes.values():
-        if one.role in ("coordinator", "broker") and one.state == "gone" and one.node_id and one.node_id not in nodes:
-            lost.setdefault(one.node_id, []).append(f"{one.role} {max(one.coordinator_id, one.broker_id)}")
-    lines = [
-        f"node {node_id[:8]} is lost, with {' and '.join(names)}: start Ray there again, or replace it"
-        for node_id, names in lost.items()
-    ]
-    for actor, one in processes.items():
-        if (one.role, one.state) == ("standby", "starting"):
-            continue  # it is not needed yet: a start does not wait for it either
-        if one.state != "running" and not (one.state == "gone" and one.node_id in lost):
-            lines.append(f"{actor} is {one.state}" + (f": {one.problem}" if one.problem else ""))
-        elif one.state == "running" and one.problem:
-            lines.append(f"{actor}: {one.problem}")
-    return lines
-
-
-def summary(status: ClusterStatus) -> list[str]:
-    """What is wrong with partitions, a line for each kind of it, the worst first."""
-    kinds = (
-        ("offline", status.offline),
-        ("led since an UNCLEAN election: acked records may be lost", status.unclean),
-        ("below min.insync.replicas: acks=all is refused", status.under_min_isr),
-        ("under-replicated", status.under_replicated),
+def _wrap(text: str, first_indent: str, indent: str) -> list[str]:
+    return textwrap.wrap(
+        text,
+        WIDTH,
+        initial_indent=first_indent,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
     )
-    lines = []
-    for what, found in kinds:
-        if found:
-            first = ", ".join(f"{topic}-{partition}" for topic, partition in found[:5])
-            are = "1 partition is" if len(found) == 1 else f"{len(found)} partitions are"
-            lines.append(f"{are} {what}: {first}{', ...' if len(found) > 5 else ''}")
-    return lines
 
 
-def _table(rows: Sequence[tuple[str, ...]]) -> list[str]:
-    widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
-    return [
-        "",
-        *("  " + "  ".join(cell.ljust(w) for cell, w in zip(row, widths, strict=True)).rstrip() for row in rows),
-    ]
+def _table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
+    """Format a blank line and a table, or nothing if there are no rows. The first column is shortened to fit."""
+    if not rows:
+        return []
+    cells = [list(headings), *([str(cell) for cell in row] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    widths[0] = min(widths[0], max(20, WIDTH - sum(width + 2 for width in widths[1:])))
+    for row in cells:
+        if len(row[0]) > widths[0]:
+            row[0] = row[0][: widths[0] - 3] + "..."
+    return ["", *("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)]

@@ -73,10 +73,13 @@ class GroupOffset:
 
     @property
     def lag(self) -> int | None:
-        """Records it has yet to read; what retention has taken does not count. None: not known."""
-        if self.committed is None or self.start is None or self.end is None:
+        """The number of records from the committed offset to the end, or `None` if the leader is unavailable.
+
+        Without a committed offset, all records in the partition count. Records that retention deleted never count.
+        """
+        if self.start is None or self.end is None:
             return None
-        return max(0, self.end - max(self.committed, self.start))
+        return max(0, self.end - max(self.committed or 0, self.start))
 
     def to_dict(self) -> dict[str, Any]:
         """Plain values for JSON."""
@@ -90,7 +93,7 @@ class GroupDescription:
     Attributes:
         state: as in GroupSummary. epoch: of the group: rises when members or partitions come and go.
         assignor: who gets what ("uniform", "range"). coordinator: broker id of the process that serves the group.
-        offsets: of every partition that is committed, held by a member, or in a topic that one is subscribed to.
+        offsets: one for every partition of the topics that the group subscribes to or has committed offsets in.
     """
 
     group: str
@@ -103,12 +106,9 @@ class GroupDescription:
 
     @property
     def lag(self) -> int | None:
-        """Records the group has yet to read in the partitions with a committed offset. None: that of one is not known,
-        or there are records, and nothing is committed at all."""
-        known = [offset.lag for offset in self.offsets if offset.committed is not None]
-        if not known and any(offset.start != offset.end for offset in self.offsets):
-            return None
-        return None if any(lag is None for lag in known) else sum(lag for lag in known if lag is not None)
+        """The total lag of all partitions, or `None` if the lag of any partition is unknown."""
+        lags = [offset.lag for offset in self.offsets if offset.lag is not None]
+        return sum(lags) if len(lags) == len(self.offsets) else None
 
     def to_dict(self) -> dict[str, Any]:
         """Plain values for JSON."""

@@ -23,14 +23,12 @@ Place = tuple[str, int]  # topic, partition
 
 
 def describe_offsets(client: ClusterClient, told: DescribeGroupResponse, timeout_s: float) -> list[GroupOffset]:
-    """Every partition that is committed, held, or in a topic that a member is subscribed to, by topic and number."""
+    """Describe every partition of the topics that the group subscribes to, owns or has committed offsets in."""
     topics: dict[bytes, TopicInfo] = {topic.topic_id: topic for topic in client.metadata().topics}
     committed = {(topics[c.topic_id].name, c.partition): c for c in told.offsets if c.topic_id in topics}
     owners = {tp: m.member_id for m in told.members for held in (m.revoking, m.holds) for tp in places(held)}
-    subscribed = {name for member in told.members for name in member.topics}
-    there = {(topic.name, p.partition) for topic in topics.values() for p in topic.partitions}
-    of_topics = {tp for tp in there if tp[0] in subscribed}
-    wanted = sorted((committed.keys() | owners.keys() | of_topics) & there)
+    names = {name for member in told.members for name in member.topics} | {name for name, _ in (*committed, *owners)}
+    wanted = sorted((t.name, p.partition) for t in topics.values() if t.name in names for p in t.partitions)
     answers = try_leaders(client, [Question(*tp) for tp in wanted], ask_logs, min(LOGS_TIMEOUT_S, timeout_s))
     return [
         _offset(tp, committed.get(tp), owners.get(tp, ""), answer) for tp, answer in zip(wanted, answers, strict=True)

@@ -35,7 +35,7 @@ def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterSt
                 late = time.monotonic() > until  # a leader that is away holds up each group that reads from it
                 groups += [GroupStatus(one.group, one.state, one.members, None)] if late else _look(admin, one.group)
     except RayQueueError as error:
-        problems.append(f"consumer groups: {error}")
+        problems.append(f"Failed to list the consumer groups: {error}")
         listed = []
     more = max(0, len(listed) - GROUPS_MAX)
     return dataclasses.replace(status, groups=groups, more_groups=more, problems=problems)

@@ -36,7 +36,7 @@ class QuorumStatus(msgspec.Struct, frozen=True):
     def silent_voters(self, at_least_ms: int) -> list[str]:
         """Voters that a leader has not heard for so long, in words: with each of them fewer may go."""
         return [
-            f"coordinator {peer.voter.coordinator_id} has not been heard for {peer.silent_ms // 1000} s, and has a vote"
+            f"coordinator {peer.voter.coordinator_id} has not responded for {peer.silent_ms // 1000} s"
             for peer in self.peers
             if peer.silent_ms >= at_least_ms and peer.voter in self.membership.voters
         ]

@@ -1,0 +1,326 @@
+"""The `rayqueue start`, `status`, `restart` and `shutdown` commands."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from rayqueue.channels.addresses import format_address, format_addresses
+from rayqueue.cli import output
+from rayqueue.cli.options import Connection, config_option, connection_options, json_option, name_option
+from rayqueue.config.broker import BROKER_SETTINGS, BrokerConfig, default_data_dir
+from rayqueue.config.settings import to_text
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
+
+if TYPE_CHECKING:
+    from rayqueue.actors.options import CoordinatorOptions
+    from rayqueue.admin import TopicDescription
+    from rayqueue.client.admin.cluster_status import ClusterStatus, TopicStatus
+    from rayqueue.cluster import Cluster
+
+OVERVIEW_TIMEOUT_S = 5.0
+MAX_PARTITION_ERRORS = 5
+
+
+def exit_on_sigterm() -> None:
+    """Make SIGTERM raise `SystemExit`, so that a command cleans up as it does after Ctrl-C."""
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+
+
+@contextmanager
+def _show_progress() -> Iterator[None]:
+    """Print the steps that the deployment code logs, unless RAYQUEUE_LOG already enables logging."""
+    output.reserve_stdout()
+    if os.environ.get("RAYQUEUE_LOG"):
+        yield
+        return
+    logger = logging.getLogger("rayqueue.actors.deployment")
+    handler, level = logging.StreamHandler(sys.stderr), logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+
+
+@click.command()
+@name_option
+@click.option(
+    "--brokers",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of brokers, spread over the Ray nodes. Default: one on every node, including nodes that join later.",
+)
+@click.option(
+    "--data-dir",
+    envvar="RAYQUEUE_DATA_DIR",
+    type=click.Path(file_okay=False),
+    metavar="PATH",
+    help="Directory on each node in which to store the data. Default: $RAYQUEUE_DATA_DIR, or else ~/.rayqueue/CLUSTER.",
+)
+@config_option("Set a broker setting, or the default of a topic setting.")
+@click.option("--block", is_flag=True, help="Stay in the foreground, and shut the cluster down on Ctrl-C or SIGTERM.")
+@json_option
+def start(
+    cluster: str, brokers: int | None, data_dir: str | None, config: dict[str, str], block: bool, as_json: bool
+) -> None:
+    """Start a cluster and print its address.
+
+    The command uses the Ray cluster at $RAY_ADDRESS or the one on this machine. If there is none, it starts Ray
+    locally. If the data directory contains a cluster, its topics and records are restored. If the cluster is already
+    running, only its missing processes are started.
+
+    Examples:
+
+    \b
+        rayqueue start
+        rayqueue start --brokers 3 --data-dir ./data
+        rayqueue start -c retention.ms=1d -c auto.create.topics.enable=true
+    """
+    output.info(f"Starting cluster {cluster}...")
+    with _show_progress():
+        from rayqueue import cluster as api
+
+        running = api.start(name=cluster, brokers=brokers, data_dir=data_dir, config=config or None, stay=not block)
+    if not block:
+        _print_started(running, as_json)
+        return
+    try:
+        exit_on_sigterm()  # Ray has installed its own handler.
+        _print_started(running, as_json)
+        output.info("Press Ctrl-C to shut down.")
+        while True:
+            signal.pause()
+    finally:
+        output.info(_shut_down(cluster)[1])
+
+
+def _print_started(cluster: Cluster, as_json: bool) -> None:
+    if as_json:
+        fields = ("name", "cluster_id", "bootstrap_servers", "token", "data_dir")
+        output.write_json({field: getattr(cluster, field) for field in fields})
+        return
+    output.write(f"Cluster {cluster.name} is running.")
+    output.write(f"  Bootstrap servers  {cluster.bootstrap_servers}")
+    output.write(f"  Data directory     {cluster.data_dir}")
+    if cluster.token:
+        output.write("Clients in the Ray cluster connect automatically. For other clients, set:")
+        output.write(f"  export RAYQUEUE_BOOTSTRAP={shlex.quote(cluster.bootstrap_servers)}")
+        output.write(f"  export RAYQUEUE_TOKEN={shlex.quote(cluster.token)}")
+
+
+@click.command()
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Also show every partition and every process, with its PID and log file."
+)
+@json_option
+@connection_options
+def status(verbose: bool, as_json: bool, connection: Connection) -> None:
+    """Show the health of the cluster, its topics and its groups.
+
+    The exit status is 1 if the cluster has a problem. Process IDs, directories and log files are available only when
+    the cluster is found through Ray, not with --bootstrap-servers.
+
+    Examples:
+
+    \b
+        rayqueue status
+        rayqueue status --verbose
+        rayqueue status --json | jq .problems
+    """
+    if connection.through_ray:
+        output.reserve_stdout()
+        from rayqueue import cluster as api
+
+        result = api.status(connection.cluster)
+    else:
+        result = _status_from_brokers(connection)
+    if as_json:
+        output.write_json(result.to_dict())
+    else:
+        output.write(result.format(verbose))
+    if not result.healthy:
+        raise click.exceptions.Exit(1)
+
+
+def _status_from_brokers(connection: Connection) -> ClusterStatus:
+    """Build the status from the brokers' metadata. The fields that only Ray knows stay empty."""
+    with connection.admin() as admin:
+        cluster = admin.describe_cluster()
+        topics = admin.describe_topics(internal=True)
+
+    from rayqueue.client.admin.cluster_status import ClusterStatus, ProcessStatus, partition_problems
+    from rayqueue.client.admin.status_groups import with_groups
+
+    def process(role: str, broker_id: int, alive: bool, endpoint: str, node_id: str) -> ProcessStatus:
+        return ProcessStatus(role, broker_id, -1, "running" if alive else "gone", "", endpoint, 0, node_id, "", "")
+
+    problems = [] if cluster.coordinator else ["No coordinator is active, so topics cannot be changed."]
+    problems += [f"Broker {broker.broker_id} is not responding." for broker in cluster.brokers if not broker.alive]
+    # Unavailable partitions usually share one cause, so each distinct error is listed once.
+    errors = {p.error: f"{t.name}-{p.partition}: {p.error}" for t in topics for p in t.partitions if p.error}
+    problems += list(errors.values())[:MAX_PARTITION_ERRORS]
+    result = ClusterStatus(
+        name="",
+        cluster_id=cluster.cluster_id,
+        bootstrap_servers=format_addresses([(b.host, b.port) for b in cluster.brokers]) or connection.bootstrap_servers,
+        needs_token=bool(connection.token),
+        data_dir="",
+        coordinator_epoch=cluster.coordinator_epoch,
+        metadata_index=cluster.metadata_index,
+        processes=[
+            process("coordinator", -1, bool(cluster.coordinator), cluster.coordinator, ""),
+            *(
+                process("broker", b.broker_id, b.alive, format_address(b.host, b.port), b.node_id)
+                for b in cluster.brokers
+            ),
+        ],
+        topics=[_topic_status(topic) for topic in topics],
+        problems=problems,
+    )
+    result.problems.extend(partition_problems(result))
+    return with_groups(result, {"bootstrap.servers": connection.bootstrap_servers, "token": connection.token})
+
+
+def _topic_status(topic: TopicDescription) -> TopicStatus:
+    from rayqueue.client.admin.cluster_status import PartitionStatus, TopicStatus
+
+    partitions = [
+        PartitionStatus(
+            partition=p.partition,
+            leader=p.leader,
+            leader_epoch=p.leader_epoch,
+            replicas=p.replicas,
+            isr=p.isr,
+            offline=p.leader < 0 or bool(p.error),
+            elr=p.elr,
+            adding=p.adding,
+            removing=p.removing,
+            min_isr=int(topic.configs["min.insync.replicas"]),
+            unclean=p.unclean_epoch == p.leader_epoch,
+        )
+        for p in topic.partitions
+    ]
+    return TopicStatus(topic.name, topic.schema is not None, partitions)
+
+
+@click.command()
+@name_option
+@click.option(
+    "--broker",
+    "brokers",
+    type=click.IntRange(min=0),
+    multiple=True,
+    metavar="ID",
+    help="Restart only this broker. Can be repeated. Default: all brokers, followed by the coordinators.",
+)
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=1),
+    default=600,
+    show_default=True,
+    metavar="SECONDS",
+    help="Maximum time to wait for each restarted broker to be in sync, in seconds.",
+)
+@json_option
+def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: bool) -> None:
+    """Restart the brokers one at a time.
+
+    Each broker transfers the leadership of its partitions, restarts with the rayqueue version that is installed on its
+    node, and catches up before the next broker restarts. Replicated topics stay available.
+
+    Examples:
+
+    \b
+        rayqueue restart
+        rayqueue restart --broker 2
+    """
+    with _show_progress():
+        from rayqueue import cluster as api
+
+        restarted = api.restart(cluster, list(brokers) or None, timeout)
+    if as_json:
+        output.write_json({"name": cluster, "restarted": restarted})
+    else:
+        output.write(f"Restarted {output.count_text(len(restarted), 'broker')}. All replicas are in sync.")
+
+
+@click.command()
+@name_option
+@json_option
+def shutdown(cluster: str, as_json: bool) -> None:
+    """Stop the cluster and keep its data.
+
+    The output includes the command that starts the cluster again with the same data and settings. If 'rayqueue start'
+    started Ray, Ray is stopped too.
+
+    Examples:
+
+    \b
+        rayqueue shutdown
+    """
+    output.reserve_stdout()
+    result, message = _shut_down(cluster)
+    if as_json:
+        output.write_json(result)
+    else:
+        output.write(message)
+
+
+def _shut_down(name: str) -> tuple[dict[str, object], str]:
+    """Stop a cluster, and return the result both as JSON fields and as a message."""
+    from rayqueue import cluster as api
+    from rayqueue.actors.deployment import handles, lifecycle, ray_session
+
+    handles.check_cluster_name(name)
+    options = None
+    if ray_session.try_attach():
+        try:
+            options = lifecycle.overview(name, OVERVIEW_TIMEOUT_S).options
+        except ClusterNotRunning:
+            pass  # `shutdown` below still stops any remaining processes.
+        except (BrokerNotAvailable, RequestTimeout) as error:
+            output.info(f"Warning: failed to read the cluster's settings: {error}")
+    stopped = api.shutdown(name)
+
+    command = None if options is None else _start_command(options)
+    if not stopped:
+        message = f"Cluster {name} is not running."
+    elif options is None:
+        message = f"Stopped cluster {name}. To restore its data, run 'rayqueue start' with the same options as before."
+    else:
+        message = f"Stopped cluster {name}. Its data is in {options.data_dir}. To start it again, run:\n  {command}"
+        if options.config.token is not None:
+            message += "\nAdd '-c token=TOKEN' with the token that you configured."
+    data_dir = None if options is None else options.data_dir
+    return {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}, message
+
+
+def _start_command(options: CoordinatorOptions) -> str:
+    """Return the command that starts a cluster with the same data directory and settings, except for its token."""
+    words = ["rayqueue", "start"]
+    if options.name != "default":
+        words += ["--name", options.name]
+    data_dir = options.asked_data_dir or options.data_dir
+    if not data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ):
+        words += ["--data-dir", data_dir]
+    if options.brokers is not None and options.brokers > 0:
+        words += ["--brokers", str(options.brokers)]
+    # Settings are not stored in the data directory. A restart without a longer retention.ms would delete records.
+    config = options.config
+    for name in config.differing(BrokerConfig.parse()):
+        if name in config.topic_defaults:
+            words += ["-c", f"{name}={config.topic_defaults[name]}"]
+        elif name != "token":
+            words += ["-c", f"{name}={to_text(getattr(config, BROKER_SETTINGS[name].attribute))}"]
+    return shlex.join(words)
