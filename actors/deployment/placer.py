@@ -106,7 +106,7 @@ class RayPlacer:
     def missing(self, running: set[int]) -> dict[int, str]:
         """Brokers that should run and do not, and where; -1 while it has not looked since it was told their number."""
         if not self._looked:
-            return {-1: "the nodes have not been looked at yet"}
+            return {-1: "has not been assigned to a node yet"}
         nodes, assigned = dict(self._nodes), dict(self._assigned)
         return {
             broker_id: f"on node {nodes[node_id].address if node_id in nodes else node_id} has not registered"

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from rayqueue.cli.formatting import Formatter
+    from rayqueue.client.cluster_client import ClusterClient
     from rayqueue.consumer import Consumer
 
 MAX_BATCH_RECORDS = 10_000
@@ -162,11 +163,11 @@ def consume(
         available = None if group is not None else _seek(consumer, partitions, position)
 
         # The file is opened only now, so that a mistyped topic does not create or truncate it.
+        client = stack.enter_context(closing(ClusterClient(AdminConfig.parse(settings))))
         writer: LineWriter | ParquetWriter
         if output_format == "parquet":
-            writer = ParquetWriter(output_file, overwrite=force)
+            writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
         else:
-            client = stack.enter_context(closing(ClusterClient(AdminConfig.parse(settings))))
             formatter = format_json if output_format == "json" else formatter or compile_format(r"%v\n")
             writer = LineWriter(output_file, mode, formatter, lambda topic: client.topic(topic).key_column)
 
@@ -177,10 +178,8 @@ def consume(
             written = _copy(consumer, _read(consumer, count, exit_at_end), writer, advance, commit_on_close)
         if group is not None and written:
             consumer.commit()  # Unlike the commit on close, this one reports a failure.
-    if output_file is not None and (written or output_format != "parquet"):
+    if output_file is not None:
         output.info(f"Wrote {output.count_text(written, 'record')} to {output_file}.")
-    elif output_file is not None:
-        output.info(f"There were no records, so {output_file} was not written.")
 
 
 def _choose_format(requested: str | None, as_json: bool, path: Path | None, formatter: Formatter | None) -> str:
@@ -220,6 +219,19 @@ def _is_stream(path: Path) -> bool:
 def client_keywords(connection: Connection) -> dict[str, Any]:
     """Return the connection settings as keyword arguments for a client."""
     return {name.replace(".", "_"): value for name, value in connection.settings().items()}
+
+
+def _table_schema(client: ClusterClient, topic: str) -> pa.Schema:
+    """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
+    import pyarrow as pa
+
+    from rayqueue.client.admin.topics import user_schema
+    from rayqueue.client.consumer.layout import DEFAULT_TABLE_SCHEMA
+
+    columns = None if topic.startswith("^") else user_schema(client.topic(topic))
+    if columns is None:
+        return DEFAULT_TABLE_SCHEMA
+    return pa.schema([*map(DEFAULT_TABLE_SCHEMA.field, ("topic", "partition", "offset", "timestamp")), *columns])
 
 
 def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -> int:
@@ -372,8 +384,16 @@ class LineWriter:
 class ParquetWriter:
     """Writes records as Parquet. A file is written under a temporary name and renamed when it is complete."""
 
-    def __init__(self, path: Path | None, overwrite: bool) -> None:
-        """Prepare to write to `path`, or to standard output if it is `None`. Nothing is written without records."""
+    def __init__(self, path: Path | None, overwrite: bool, empty_schema: pa.Schema) -> None:
+        """Prepare the output.
+
+        Args:
+            path: The file, or `None` for standard output.
+            overwrite: Whether to replace an existing file.
+            empty_schema: The schema of the file if there are no records.
+        """
+        self._empty_schema = empty_schema
+        self._closed = False
         self._path = path
         self._overwrite = overwrite
         self._writer: Any = None
@@ -394,14 +414,16 @@ class ParquetWriter:
 
     def close(self) -> None:
         """Complete the file and move it to its final name."""
-        if self._writer is not None:
-            self._writer.close()
-            self._writer = None
-            if self._path is not None and self._temporary is not None:
-                if self._path.exists() and not self._overwrite:
-                    raise RayQueueError(f"Another process has created {self._path}. The file was not overwritten.")
-                self._temporary.replace(self._path)
-        self.abort()  # Ctrl-C can leave a temporary file behind while the Parquet writer is being created.
+        if self._closed:
+            return
+        if self._writer is None:
+            self.write(self._empty_schema.empty_table())
+        self._writer.close()
+        if self._path is not None and self._temporary is not None:
+            if self._path.exists() and not self._overwrite:
+                raise RayQueueError(f"Another process has created {self._path}. The file was not overwritten.")
+            self._temporary.replace(self._path)
+        self._closed = True
 
     def abort(self) -> None:
         """Delete the incomplete file."""

@@ -240,7 +240,9 @@ class ClusterStatus:
         if self.more_groups:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
         if self.problems:
-            lines += ["", "Problems:", *(line for problem in self.problems for line in _wrap(problem, "  - ", "    "))]
+            lines += ["", "Problems:"]
+        for problem in self.problems:
+            lines += _wrap(problem, "  - ", "    ", break_long_words=True)
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -360,13 +362,13 @@ def _replicas(partition: PartitionStatus) -> str:
     return ",".join(f"{signs.get(broker_id, '')}{broker_id}" for broker_id in partition.replicas)
 
 
-def _wrap(text: str, first_indent: str, indent: str) -> list[str]:
+def _wrap(text: str, first_indent: str, indent: str, break_long_words: bool = False) -> list[str]:
     return textwrap.wrap(
         text,
         WIDTH,
         initial_indent=first_indent,
         subsequent_indent=indent,
-        break_long_words=False,
+        break_long_words=break_long_words,
         break_on_hyphens=False,
     )
 

@@ -1,0 +1,63 @@
+"""`rayqueue start` and `rayqueue shutdown` for a user who has never run Ray."""
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.acceptance.cli_support import COMMAND
+
+
+class NewUser:
+    """Runs commands with an empty home directory and without any Ray or rayqueue variables."""
+
+    def __init__(self, home: Path, ray_tmpdir: str) -> None:
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY")}
+        self._environment = {**inherited, "HOME": str(home), "RAY_TMPDIR": ray_tmpdir}
+        self._address_file = Path(ray_tmpdir, "ray", "ray_current_cluster")
+        self._home = home
+
+    def run(self, *command: str, input: str = "") -> subprocess.CompletedProcess[str]:
+        # An explicit address keeps the command away from other Ray instances on this machine.
+        address = self._address_file.read_text().strip() if self._address_file.exists() else "local"
+        environment = {**self._environment, "RAY_ADDRESS": address}
+        result = subprocess.run(command, env=environment, cwd=self._home, input=input, capture_output=True, text=True)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result
+
+    def json(self, *arguments: str, input: str = ""):
+        return json.loads(self.run(*COMMAND, *arguments, "--json", input=input).stdout)
+
+
+@pytest.fixture
+def user(tmp_path):
+    with tempfile.TemporaryDirectory() as ray_tmpdir:  # Ray's socket paths are too long under `tmp_path`.
+        user = NewUser(tmp_path, ray_tmpdir)
+        yield user
+        user.run(*COMMAND, "shutdown")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path):
+    data_dir = tmp_path / "my data"
+    started = user.run(*COMMAND, "start", "--data-dir", "my data", "-c", "retention.ms=30d")
+    assert str(data_dir) in started.stdout
+    assert started.stderr, "progress goes to standard error"
+
+    user.json("topic", "create", "events")
+    user.run(sys.executable, "-c", "import rayqueue\nwith rayqueue.Producer() as p: p.produce('events', b'hello')")
+    assert max(map(len, user.run(*COMMAND, "status").stdout.replace(str(data_dir), "").splitlines())) <= 100
+    assert user.json("doctor")["healthy"]
+    assert not user.json("shutdown", "--name", "other")["stopped"]
+
+    advice = shlex.split(user.run(*COMMAND, "shutdown").stdout.splitlines()[-1])
+    assert advice[:2] == ["rayqueue", "start"]
+    assert user.json(*advice[1:])["data_dir"] == str(data_dir)
+    assert user.json("topic", "consume", "events", "-e")["value"] == "hello"
+    assert user.json("topic", "describe", "events")["configs"]["retention.ms"]["value"] == str(30 * 86_400_000)

@@ -1,0 +1,97 @@
+"""Parsing of `--schema` and `--schema-file`."""
+
+import json
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from rayqueue.cli.schema import parse_schema, parse_type, read_schema_file
+from rayqueue.errors import ConfigError
+
+
+def test_columns_with_simple_types():
+    assert parse_schema("tailnum:string, delay: double,day:date32") == pa.schema(
+        [("tailnum", pa.string()), ("delay", pa.float64()), ("day", pa.date32())]
+    )
+
+
+def test_not_null():
+    assert parse_schema("id:int64 not null").field("id").nullable is False
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pa.int8(),
+        pa.uint64(),
+        pa.float32(),
+        pa.float64(),
+        pa.bool_(),
+        pa.string(),
+        pa.large_string(),
+        pa.binary(),
+        pa.binary(16),
+        pa.date32(),
+        pa.timestamp("ms"),
+        pa.timestamp("us", tz="UTC"),
+        pa.timestamp("ns", tz="Europe/Berlin"),
+        pa.time64("us"),
+        pa.duration("ms"),
+        pa.decimal128(12, 2),
+        pa.decimal256(40, 3),
+        pa.list_(pa.int64()),
+        pa.map_(pa.string(), pa.list_(pa.float64())),
+        pa.struct([("a", pa.int64()), ("b", pa.list_(pa.struct([("c", pa.decimal128(5, 1))])))]),
+    ],
+    ids=str,
+)
+def test_types_are_parsed_as_pyarrow_prints_them(kind):
+    assert parse_type(str(kind)) == kind
+
+
+@pytest.mark.parametrize("text", ["a", "a:", ":string", "a:strnig", "a:list<int64,int64>", "a:decimal(99,2)"])
+def test_invalid_schemas_are_rejected(text):
+    with pytest.raises(ConfigError):
+        parse_schema(text)
+
+
+SCHEMA = pa.schema([("a", pa.int64()), ("b", pa.list_(pa.string()))])
+
+
+def test_schema_file_formats(tmp_path):
+    table = SCHEMA.empty_table()
+    pq.write_table(table, tmp_path / "one.parquet")
+    with pa.ipc.new_file(tmp_path / "one.arrow", SCHEMA):
+        pass
+    with pa.ipc.new_stream(tmp_path / "stream.arrow", SCHEMA):
+        pass
+    (tmp_path / "message").write_bytes(SCHEMA.serialize())
+    (tmp_path / "map.json").write_text(json.dumps({"a": "int64", "b": "list<string>"}))
+    (tmp_path / "list.json").write_text(
+        json.dumps([{"name": "a", "type": "int64"}, {"name": "b", "type": "list<string>"}])
+    )
+    for path in sorted(tmp_path.iterdir()):
+        assert read_schema_file(str(path)).equals(SCHEMA), path
+
+
+@pytest.mark.parametrize("content", ["hello", '["a"]'])
+def test_file_without_a_schema_is_rejected(tmp_path, content):
+    (tmp_path / "file").write_text(content)
+    with pytest.raises(ConfigError):
+        read_schema_file(str(tmp_path / "file"))
+
+
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [
+        ("a timestamp", ["a"]),
+        ("topic partition offset timestamp a", ["a"]),
+        ("topic partition offset timestamp key headers value", None),
+        ("a offset", ["a", "offset"]),
+    ],
+)
+def test_only_columns_that_rayqueue_added_are_removed(tmp_path, columns, expected):
+    pq.write_table(pa.table({name: [1] for name in columns.split()}), tmp_path / "file")
+    schema = read_schema_file(str(tmp_path / "file"))
+    assert (schema and schema.names) == expected
