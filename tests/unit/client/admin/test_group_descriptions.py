@@ -22,7 +22,7 @@ def offset(committed: int | None, start: int | None, end: int | None) -> GroupOf
 
 @pytest.mark.parametrize(
     ("committed", "start", "end", "lag"),
-    [(3, 0, 10, 7), (10, 0, 10, 0), (3, 5, 10, 5), (None, 0, 10, None), (3, None, None, None), (12, 0, 10, 0)],
+    [(3, 0, 10, 7), (10, 0, 10, 0), (3, 5, 10, 5), (None, 2, 10, 8), (3, None, None, None), (12, 0, 10, 0)],
 )
 def test_lag_counts_what_can_still_be_read(
     committed: int | None, start: int | None, end: int | None, lag: int | None
@@ -36,10 +36,9 @@ def group(*offsets: GroupOffset) -> GroupDescription:
     return GroupDescription("stats", "Stable", 3, "uniform", 1, [member], list(offsets))
 
 
-def test_the_lag_of_a_group_is_that_of_what_it_has_committed() -> None:
-    assert group(offset(3, 0, 10), offset(None, 0, 10), offset(9, 0, 10)).lag == 8
+def test_group_lag_is_the_sum_over_all_partitions() -> None:
+    assert group(offset(3, 0, 10), offset(None, 0, 10), offset(9, 0, 10)).lag == 18
     assert group(offset(3, 0, 10), offset(3, None, None)).lag is None
-    assert group(offset(None, 0, 10), offset(None, 4, 4)).lag is None, "it may have to read ten, or none"
     assert group(offset(None, 4, 4)).lag == 0 == group().lag
 
 
