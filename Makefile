@@ -4,10 +4,10 @@
 #   make ingest-demo  a pipeline of datasets, killed in the middle and resumed
 #   make test      all tests but slow ones   make test-slow  the slow ones
 #   make coverage  lines and branches of the pure cores that their tests run
-#   make lint      ruff                      make format     let ruff mend what it can
+#   make lint      ruff and import-linter    make format     let ruff mend what it can
 #   make types     mypy on the built wheel   make wheel      sdist and wheel into dist/
 #   make bench     the benchmarks            make soak       longer property, crash and simulation runs
-#   make chaos     faults on a real Ray cluster, SEED=, MINUTES= or ROUNDS= (docs/testing.md)
+#   make chaos     random faults on Ray      make chaos-check  fixed chaos seeds and a planted bug
 #   make clean     what was built            make distclean  .venv too
 #
 # PYTHON=python3.12 chooses an interpreter, VENV=dir another place; ARGS="..." is passed on to the program.
@@ -26,7 +26,7 @@ BIN := $(VENV)/bin
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 
-.PHONY: help demo ingest-demo test test-slow coverage soak chaos lint format types wheel bench clean distclean
+.PHONY: help demo ingest-demo test test-slow coverage soak chaos chaos-check lint format types wheel bench clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -56,52 +56,49 @@ demo: $(DEV)
 ingest-demo: $(DEV)
 	$(BIN)/python examples/ingest.py $(ARGS)
 
-# Tests start hundreds of processes: without bytecode on disk each of them compiles the package anew.
+# The tests start many processes. Without cached bytecode, each of them would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Test files run side by side, on JOBS processes: more than two cores have work for, since many tests wait.
+# Test files run in parallel. Three processes keep two cores busy, because many tests wait for timeouts.
 JOBS ?= 3
-PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
-# Once, in two processes: else the first `make test` has each of its own compile all tests.
-COMPILED := $(VENV)/.compiled
-$(COMPILED): $(DEV)
-	@echo "Compiling the tests (once)"
-	@printf '%s\n' tests/unit --ignore=tests/unit | xargs -P 2 -n 1 $(BIN)/python -m pytest --quiet --collect-only >/dev/null || true
-	@touch $@
+test: $(DEV)
+	$(PYTEST) -n $(JOBS) $(ARGS)
 
-test: $(COMPILED)
-	$(PYTEST) $(ARGS)
-
-# What starts a cluster of Ray has the machine for itself: beside another one it would wait for its processes in vain.
-ALONE := tests/chaos tests/integration
-# ARGS may choose tests of one half only (-k); pytest ends with 5 where there are none.
-PERHAPS_NONE = $(if $(ARGS),|| [ $$? -eq 5 ])
+# One process runs the tests that need Ray, and the other one runs the rest.
 test-slow: $(DEV)
-	$(PYTEST) -n 2 -m slow $(ALONE:%=--ignore %) $(ARGS) $(PERHAPS_NONE)
-	$(PYTEST) -n 0 -m slow $(ALONE) $(ARGS) $(PERHAPS_NONE)
+	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
 
 CORES := client coordination groups replication
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) tests/scenarios $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 
-# RAYQUEUE_SOAK multiplies the number of examples and crashes, SEEDS is the number of simulated schedules, from SEED on;
-# a failure prints what is needed to run it again.
+# Runs every test except the chaos suite, then SEEDS simulations starting at SEED. RAYQUEUE_SOAK multiplies the number
+# of examples in randomized tests. A failed simulation prints the command that reproduces it.
 SEED ?= 1
 SEEDS ?= 5000
 soak: $(DEV)
-	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "slow or not slow" tests/unit $(ARGS)
+	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "" --ignore tests/chaos $(ARGS)
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
 
-# Faults are drawn for MINUTES, or ROUNDS times; as root, ARGS="--disk 64" adds a disk that fills up.
+# Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk
+# that fills up. chaos-check runs fixed seeds and checks that the suite finds a planted bug.
 MINUTES ?= 10
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 
+chaos-check: $(DEV)
+	$(BIN)/python -m pytest -m soak tests/chaos $(ARGS)
+
+# import-linter needs the installed layout, in which the directory actors/ is the package rayqueue.actors.
 lint: $(DEV)
 	$(BIN)/ruff check --no-cache .
 	$(BIN)/ruff format --no-cache --check .
+	rm -rf build/imports && mkdir -p build/imports
+	cp -R rayqueue tests build/imports/ && cp -R actors build/imports/rayqueue/
+	cd build/imports && $(abspath $(BIN))/lint-imports --no-cache --no-logo ../../pyproject.toml
 
 format: $(DEV)
 	$(BIN)/ruff check --no-cache --fix .
@@ -123,7 +120,7 @@ bench: $(BENCH)
 	$(BIN)/python -m benchmarks $(ARGS)
 
 clean:
-	rm -rf build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache $(COMPILED)
+	rm -rf build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find . -name .venv -prune -o \( -name __pycache__ -o -name '*.egg-info' \) -type d -prune -exec rm -rf {} +
 
 distclean: clean

@@ -1,6 +1,7 @@
-"""What all tests share: the order they run in, hypothesis profiles, and an environment of their own.
+"""Configuration shared by all tests: their order, the Hypothesis profile and an isolated environment.
 
-`RAYQUEUE_SOAK=n` (make soak) multiplies hypothesis' examples; tests with loops of their own take the `soak` fixture.
+The environment variable `RAYQUEUE_SOAK` multiplies the number of Hypothesis examples. Tests with their own random loop
+get the same factor from the `soak` fixture.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from hypothesis import HealthCheck, settings
 
 from tests.local_ray import local_ray
 
-# Machines of actors and clients assert their invariants after each event, as in the simulators; in Ray's processes too.
+# Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
 
-# Tests share two cores with whatever else runs: a slow example is no failure, so there is no deadline.
+# Examples have no deadline, because their duration depends on the load of the machine.
 settings.register_profile(
     "rayqueue",
     deadline=None,
@@ -36,15 +37,15 @@ settings.load_profile("rayqueue")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Quick tests first: a broken unit is seen before a cluster is started for it. Then the files that may take long,
-    and so have a timeout of their own: workers side by side (`make test`) come to their end together. One of those
-    workers has all files that need Ray, and begins with them."""
+    """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
+
+    The files that need Ray take longest and share one worker, so they start first in a parallel run. Unit tests follow,
+    then the files that set their own timeout.
+    """
     long = {item.path for item in items if item.get_closest_marker("timeout")}
     on_ray = {path for path in {item.path for item in items} if "PYTEST_XDIST_WORKER" in os.environ and needs_ray(path)}
 
     def cost(item: pytest.Item) -> int:
-        if item.get_closest_marker("slow"):
-            return 3
         if item.path in on_ray:
             return -1
         if "unit" in item.path.parts:
@@ -55,20 +56,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests are there until the end: each collection of garbage took half a second to look at them."""
+    """Excludes the thousands of collected tests from garbage collection, which would take half a second each time."""
     gc.collect()
     gc.freeze()
 
 
 @functools.cache
 def needs_ray(path: Path) -> bool:
-    """Whether a file's tests share the Ray of their process (`ray_address`)."""
+    """Returns whether a test file uses the shared Ray instance."""
     return re.search(r"\b(one_ray|ray_connection|ray_address)\b", path.read_text()) is not None
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """File by file; but one process has all files that need Ray: a second Ray costs more than it saves on two cores."""
+    """Distributes whole files to workers, and gives all files that need Ray to one worker so that Ray starts once."""
     from xdist.scheduler import LoadFileScheduling
 
     class OneRay(LoadFileScheduling):
@@ -81,13 +82,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 @pytest.fixture
 def soak() -> int:
-    """How many times longer than usual a test with a loop of its own should run."""
+    """The factor by which a randomized test multiplies its number of iterations."""
     return SOAK
 
 
 @pytest.fixture(autouse=True)
 def no_broken_invariant(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Threads log an error that nobody expected, and some go on: the test might pass all the same."""
+    """Fails the test if a background thread logged an AssertionError, which would otherwise go unnoticed."""
     yield
     errors = [record.exc_info[1] for record in caplog.get_records("call") if record.exc_info]
     assert [error for error in errors if isinstance(error, AssertionError)] == []
@@ -95,21 +96,31 @@ def no_broken_invariant(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def ray_address() -> Iterator[str]:
-    """Of a Ray for all tests of this process that need none of their own. Whoever starts a cluster on it ends it."""
+    """The address of a Ray instance that all tests in this process share. Tests must shut their clusters down."""
     with local_ray() as address:
         yield address
 
 
+@pytest.fixture(scope="module")
+def ray_connection(ray_address: str) -> Iterator[None]:
+    """Connects this process to the Ray instance that the test session shares."""
+    import ray  # Importing Ray takes a second, and most tests do not need it.
+
+    ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
+    yield
+    ray.shutdown()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def interruptible() -> None:
-    """A shell without job control has SIGINT ignored in what it runs in the background, and in all that this starts."""
+    """Restores the SIGINT handler, which is disabled in the background jobs of a shell without job control."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def own_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Nothing of the developer's settings gets in, and no data is written to their home directory."""
+    """Hides the developer's settings from the tests, and keeps test data out of the home directory."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("RAYQUEUE_TOKEN", "RAYQUEUE_LOG", "RAY_ADDRESS"):
             patch.delenv(name, raising=False)

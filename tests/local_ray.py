@@ -1,4 +1,4 @@
-"""A small Ray in a process of its own, for whoever connects: its start costs more than most tests on it."""
+"""Runs a small Ray instance in a subprocess, so that many tests can share it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-# It lives until its standard input ends: also when this process is killed.
+# The subprocess exits when its standard input closes, which also happens if the test process is killed.
 _CODE = """
 import sys
 import ray
@@ -25,8 +25,8 @@ END_S = 60.0
 
 @contextmanager
 def local_ray() -> Iterator[str]:
-    """The address of a Ray that runs for the block; Ctrl-C does not reach it, so that what is on it can be ended."""
-    # Its workers' directory, for what is written to a relative path there.
+    """Yields the address of a new Ray instance. Ctrl-C does not reach it, so fixtures can still clean up on it."""
+    # The working directory of Ray's workers.
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         process = subprocess.Popen(
             [sys.executable, "-c", _CODE],

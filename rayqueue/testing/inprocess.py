@@ -265,7 +265,7 @@ class InProcessCluster:
         for slot in slots:
             self.stop_replica(broker_id, slot)
         for partition in partitions:
-            log = Log.open(OsFiles(), str(partition.directory), partition.log.schema, partition.log.config)
+            log = Log.open(OsFiles(), str(partition.directory), partition.schema, partition.config)
             log.truncate(max(log.log_start_offset, log.log_end_offset - lost_records))
             log.close()
         for path in (self.data_dir / str(broker_id)).glob("starts/*/replica-*"):

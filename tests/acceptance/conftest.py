@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import Env
+from tests.acceptance.support import Env, unique_name
 
 
 @pytest.fixture(scope="module")
@@ -56,11 +56,13 @@ def replicated(start_cluster: Callable[..., Env]) -> Env:
     return start_cluster(brokers=3)
 
 
-@pytest.fixture(scope="module")
-def ray_connection(ray_address: str) -> Iterator[None]:
-    """Connects this process to the Ray instance that the test session shares."""
-    import ray  # Importing Ray takes a second, and most tests do not need it.
+@pytest.fixture
+def group() -> str:
+    """An unused consumer group name."""
+    return unique_name("g")
 
-    ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
-    yield
-    ray.shutdown()
+
+@pytest.fixture(params=[True, False], ids=["mapped", "streamed"])
+def mapped_reads(request: pytest.FixtureRequest) -> bool:
+    """Runs a test once with memory-mapped segments and once with fetches over the network."""
+    return request.param

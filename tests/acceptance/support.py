@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue import AdminClient, Consumer, Message, Producer
-from rayqueue.testing import InProcessCluster, wait_until
+from rayqueue.testing import wait_until
 
 # The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
 TIMEOUT = 30.0
@@ -23,9 +23,9 @@ def unique_name(prefix: str) -> str:
 
 
 class Env:
-    """A running cluster and the clients of one test. The clients are closed when the test ends."""
+    """A running cluster, in this process or on Ray, and the clients of one test. `close` closes the clients."""
 
-    def __init__(self, cluster: InProcessCluster) -> None:
+    def __init__(self, cluster: Any) -> None:
         self.cluster = cluster
         self.servers = cluster.bootstrap_servers
         self._clients = ExitStack()

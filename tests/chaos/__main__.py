@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.harness.interruption import STATUS, Interrupted, Interruption
+from tests.chaos.interruption import STATUS, Interrupted, Interruption
 from tests.chaos.nemesis import FAULTS
 from tests.chaos.run import PLANTED, Settings, run
 

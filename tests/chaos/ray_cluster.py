@@ -20,11 +20,9 @@ import ray
 from ray.cluster_utils import Cluster as RayCluster
 
 import rayqueue
-from benchmarks.harness import accounting
-from benchmarks.harness.interruption import running, send
-from benchmarks.harness.ray_homes import at_home
 from rayqueue.client.admin.cluster_status import ClusterStatus, ProcessStatus
 from rayqueue.errors import RayQueueError
+from tests.chaos.processes import descendants, running, send
 from tests.chaos.waiting import until
 
 NAME = "chaos"
@@ -63,7 +61,7 @@ class Node:
     def processes(self) -> list[int]:
         """Process ids of the raylet and of all that it started; workers are its children."""
         raylets = [one.process.pid for one in self.ray_node.all_processes.get("raylet", [])]
-        return [pid for raylet in raylets for pid in accounting.descendants(raylet)]
+        return [pid for raylet in raylets for pid in descendants(raylet)]
 
 
 @dataclass
@@ -197,3 +195,9 @@ def running_cluster(
         finally:
             if before is not None:
                 os.environ["RAY_ADDRESS"] = before
+
+
+def at_home(home: Path) -> dict[str, str]:
+    """Returns the environment of a node with its own home directory. Ray's token stays in the real home directory."""
+    token = os.environ.get("RAY_AUTH_TOKEN_PATH", str(Path.home() / ".ray" / "auth_token"))
+    return {"HOME": str(home), "RAY_AUTH_TOKEN_PATH": token}

@@ -11,17 +11,31 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.interruption import STATUS
-from tests.integration.test_benchmarks_interrupted import MARK, marked
+from tests.chaos.interruption import STATUS
+from tests.chaos.processes import PROC, all_pids, running
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.soak,
     pytest.mark.timeout(240),
     pytest.mark.skipif(sys.platform != "linux", reason="chaos runs are for Linux"),
 ]
 
 ROOT = Path(__file__).parents[2]
 EXIT_WAIT_S = 90
+MARK = "RAYQUEUE_CHAOS_TEST"
+
+
+def marked(mark: str) -> list[int]:
+    """Returns the running processes that have inherited this value of the MARK variable."""
+    found = []
+    for pid in all_pids():
+        try:
+            environment = (PROC / str(pid) / "environ").read_bytes()
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            continue
+        if f"{MARK}={mark}".encode() in environment and running(pid):
+            found.append(pid)
+    return found
 
 
 @pytest.fixture
@@ -47,5 +61,5 @@ def test_ctrl_c_leaves_no_process_behind(tmp_path: Path, mark: str) -> None:
         os.killpg(process.pid, signal.SIGINT)  # as a terminal sends it
         said = process.communicate(timeout=EXIT_WAIT_S)[1]
     assert process.returncode == STATUS, said
-    assert marked(mark) == {}
+    assert marked(mark) == []
     assert "Traceback" not in said and "nothing was judged" in said

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from rayqueue.testing import wait_until
 from tests.chaos.links import ADVERTISED_HOST, LISTEN_HOST, Links
-from tests.integration.waiting import eventually
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="all of 127.0.0.0/8 is loopback, and /proc is there")
 
@@ -99,7 +99,7 @@ def test_a_cut_link_is_silent_and_what_was_sent_meanwhile_comes_late(links: Link
             before.sendall(b"b")
             with connect(echo) as during:
                 during.sendall(b"c")
-                eventually(lambda: count() == 3, WAIT_S)
+                wait_until(lambda: count() == 3, WAIT_S)
                 assert silent(before) and silent(during) and silent(other)
         assert receive(before, 1) == b"b"
 
@@ -109,7 +109,7 @@ def test_a_socket_of_ipv6_with_a_mapped_address_is_known_too(links: Links, echo:
         one.settimeout(WAIT_S)
         one.connect((f"::ffff:{ADVERTISED_HOST}", echo))
         with links.cut(lambda pid, port: pid == os.getpid(), [os.getpid()]) as count:
-            assert eventually(lambda: count() == 1, WAIT_S)
+            assert wait_until(lambda: count() == 1, WAIT_S)
 
 
 def test_other_processes_and_other_ports_are_not_cut(links: Links, echo: int) -> None:

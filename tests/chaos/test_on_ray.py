@@ -1,4 +1,4 @@
-"""The short chaos run of CI, with a fixed seed; and one with a planted bug, which has to be found.
+"""A short chaos run with a fixed seed, and a run with a planted bug that the checker must find.
 
 Each runs in a process of its own, as `make chaos` does: it kills what belongs to its Ray.
 """
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.soak,
     pytest.mark.timeout(400),
     pytest.mark.skipif(sys.platform != "linux", reason="faults are injected and proven by /proc"),
 ]

@@ -9,12 +9,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import rayqueue
-from benchmarks.harness import accounting
-from benchmarks.harness.interruption import running, send
 from rayqueue.client.admin.cluster_status import ProcessStatus
 from rayqueue.client.admin.descriptions import TopicDescription
 from tests.chaos.clients import Workload
 from tests.chaos.links import Links
+from tests.chaos.processes import PROC, running, send
 from tests.chaos.ray_cluster import ChaosCluster
 from tests.chaos.waiting import until
 
@@ -130,7 +129,7 @@ def named(process: ProcessStatus) -> str:
 def state(pid: int) -> str:
     """The letter that /proc has for a process: T is stopped; "" when there is none."""
     try:
-        text = (accounting.PROC / str(pid) / "stat").read_text()
+        text = (PROC / str(pid) / "stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return ""
     return text[text.rindex(")") + 2]

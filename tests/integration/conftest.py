@@ -9,11 +9,9 @@ import pytest
 import ray
 
 from rayqueue import AdminClient
-from rayqueue.protocol.messages.metadata import TopicInfo
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.integration.consumer_cluster import World
 from tests.integration.current_admin import current_admin
-from tests.integration.wire_client import WireClient
 
 
 @pytest.fixture(scope="module")
@@ -29,21 +27,6 @@ def admin(cluster: InProcessCluster) -> Iterator[AdminClient]:
     """Of the cluster that the module has as its fixture."""
     with current_admin(cluster) as made:
         yield made
-
-
-@pytest.fixture
-def wire(cluster: InProcessCluster) -> Iterator[WireClient]:
-    """Of the same."""
-    made = WireClient(cluster)
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def topic(wire: WireClient, request: pytest.FixtureRequest) -> TopicInfo:
-    """One of two partitions, for one test of the same."""
-    name = "".join(c if c.isalnum() else "-" for c in request.node.name)[:200]
-    return wire.create(name, partitions=2)
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Marks as slow what `make test` leaves out of a simulation's parameters."""
+"""Selects which parameters of a simulation test run in `make test`."""
 
 from __future__ import annotations
 
@@ -9,5 +9,10 @@ import pytest
 
 
 def slow_but(quick: Container[Any], values: Iterable[Any]) -> list[Any]:
-    """The values as parameters of a test, slow but for the quick ones."""
-    return [pytest.param(one, marks=[pytest.mark.slow] * (one not in quick)) for one in values]
+    """Returns the values as test parameters. Those not in `quick` run in `make test-slow`."""
+    return [pytest.param(value, marks=[] if value in quick else pytest.mark.slow) for value in values]
+
+
+def soak_but(quick: Container[Any], values: Iterable[Any]) -> list[Any]:
+    """Returns the values as test parameters. Those not in `quick` run only in `make soak`."""
+    return [pytest.param(value, marks=[] if value in quick else pytest.mark.soak) for value in values]

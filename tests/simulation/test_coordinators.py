@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.coordinators.mutants import MUTANTS
 from tests.simulation.coordinators.simulation import Simulation
 from tests.simulation.planting import planted
-from tests.simulation.quick import slow_but
+from tests.simulation.quick import soak_but
 
 # By bug: the kind of fault that shows it soonest, and what goes wrong then.
 CAUGHT = {
@@ -18,7 +18,7 @@ CAUGHT = {
 }
 
 
-@pytest.mark.parametrize("seed", slow_but(range(6), range(60)))
+@pytest.mark.parametrize("seed", soak_but(range(10), range(60)))
 def test_a_schedule(seed: int) -> None:
     result = Simulation(seed).run()
     assert not result.problem, result.describe()

@@ -9,14 +9,14 @@ import pytest
 from tests.simulation.groups.mutants import MUTANTS, RARE
 from tests.simulation.groups.simulation import COMMITS, FAULTS, Simulation
 from tests.simulation.planting import planted
-from tests.simulation.quick import slow_but
+from tests.simulation.quick import slow_but, soak_but
 
 SEEDS_A_TEST = 6
 SEEDS_A_MUTANT = 40
 FAILED_ONCE = [900038, 1000140, 1000151, 4000303, 4000335]
 
 
-@pytest.mark.parametrize("first", slow_but((0, SEEDS_A_TEST), range(0, 60, SEEDS_A_TEST)))
+@pytest.mark.parametrize("first", soak_but((0, SEEDS_A_TEST), range(0, 60, SEEDS_A_TEST)))
 def test_whatever_happens_nobody_shares_a_partition_and_all_settles(first: int) -> None:
     for seed in range(first, first + SEEDS_A_TEST):
         result = Simulation(seed).run()

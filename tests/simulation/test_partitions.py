@@ -10,7 +10,7 @@ import pytest
 from tests.simulation.partitions.mutants import MUTANTS
 from tests.simulation.partitions.simulation import FAULTS, OPERATIONS, Simulation
 from tests.simulation.planting import planted
-from tests.simulation.quick import slow_but
+from tests.simulation.quick import slow_but, soak_but
 
 SEEDS_A_TEST = 10
 SEEDS_A_MUTANT = 120
@@ -23,7 +23,7 @@ def check(seed: int) -> None:
     assert len(result.faults) >= FAULTS and operations >= OPERATIONS
 
 
-@pytest.mark.parametrize("first", slow_but((0, SEEDS_A_TEST), range(0, 300, SEEDS_A_TEST)))
+@pytest.mark.parametrize("first", soak_but(range(40), range(0, 300, SEEDS_A_TEST)))
 def test_whatever_happens_nothing_acked_is_lost_and_all_converges(first: int) -> None:
     for seed in range(first, first + SEEDS_A_TEST):
         check(seed)

@@ -14,7 +14,7 @@ import pytest
 from rayqueue.coordination.quorum.events import Effect
 from rayqueue.coordination.quorum.messages import AnyMessage
 from tests.simulation.planting import planted
-from tests.simulation.quick import slow_but
+from tests.simulation.quick import soak_but
 from tests.simulation.quorum.mutants import MUTANTS, RARE
 from tests.simulation.quorum.simulation import FAULTS, OPERATIONS, Simulation
 
@@ -25,7 +25,7 @@ SEEDS = 25
 SEEDS_FOR_A_MUTANT = 150
 
 
-@pytest.mark.parametrize("batch", slow_but((0, 4), range(BATCHES)))
+@pytest.mark.parametrize("batch", soak_but((0, 4), range(BATCHES)))
 def test_schedules(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
         result = Simulation(seed).run()

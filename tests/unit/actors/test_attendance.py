@@ -19,7 +19,7 @@ from rayqueue.errors import NotController
 from rayqueue.protocol import codec
 from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
 from rayqueue.protocol.messages.watch import MetadataBatch
-from tests.integration.waiting import eventually
+from rayqueue.testing import wait_until
 
 WAIT_S = 20.0
 HOST = "127.0.0.1"
@@ -89,19 +89,19 @@ def test_all_hear_a_process_from_its_start_until_it_ends(two: tuple[Coordinator,
     other = Attending(addresses, "c1", None, "other", lambda *what: None)
     mine.look()
     other.look()
-    eventually(lambda: silent(two[0]) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(two[0]) < ACTOR_SESSION_MS, WAIT_S)
     addresses.learn([two[0].address, two[1].address])
     for one in (mine, other):
         one.look()
         one.look()  # once more changes nothing
-    eventually(lambda: silent(two[1]) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(two[1]) < ACTOR_SESSION_MS, WAIT_S)
     two[1].become_active(7)
-    eventually(lambda: told, WAIT_S)
+    wait_until(lambda: told, WAIT_S)
     assert told == [(two[1].address, 7)]
     mine.stop()
     for one in two:
-        eventually(lambda one=one: is_missed(one, "w"), WAIT_S, "its end counts as a silence")
-        eventually(lambda one=one: silent(one, "other") < ACTOR_SESSION_MS, WAIT_S)
+        wait_until(lambda one=one: is_missed(one, "w"), WAIT_S, "its end counts as a silence")
+        wait_until(lambda one=one: silent(one, "other") < ACTOR_SESSION_MS, WAIT_S)
     other.stop()
 
 
@@ -109,9 +109,9 @@ def test_a_coordinator_that_hears_nobody_blames_nobody(two: tuple[Coordinator, C
     """It may have stood still itself."""
     mine = Attending(CoordinatorAddresses([two[0].address]), "c1", None, "w", lambda *what: None)
     mine.look()
-    assert eventually(lambda: two[0].attendance.silent_ms().keys() == {"w"}, WAIT_S)
+    assert wait_until(lambda: two[0].attendance.silent_ms().keys() == {"w"}, WAIT_S)
     mine.stop()
-    eventually(lambda: not two[0].attendance.silent_ms(), WAIT_S)
+    wait_until(lambda: not two[0].attendance.silent_ms(), WAIT_S)
 
 
 def test_who_comes_later_is_told_too_and_not_by_one_that_has_retired(two: tuple[Coordinator, Coordinator]) -> None:
@@ -122,7 +122,7 @@ def test_who_comes_later_is_told_too_and_not_by_one_that_has_retired(two: tuple[
     addresses = CoordinatorAddresses([one.address for one in two])
     mine = Attending(addresses, "c1", None, "w", lambda *what: told.append(what))
     mine.look()
-    eventually(lambda: told and all(silent(one) < ACTOR_SESSION_MS for one in two), WAIT_S)
+    wait_until(lambda: told and all(silent(one) < ACTOR_SESSION_MS for one in two), WAIT_S)
     assert told == [(two[1].address, 2)]
     mine.stop()
 
@@ -134,11 +134,11 @@ def test_a_follower_leaves_one_that_hangs_as_soon_as_another_is_active(two: tupl
     addresses = CoordinatorAddresses([first.address, second.address])
     follower = MetadataFollower(addresses, "c1", None, "w", lambda *what: None, timeout_s=100 * WAIT_S)
     follower.start()
-    eventually(lambda: follower.coordinator_epoch == 1 and silent(second) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: follower.coordinator_epoch == 1 and silent(second) < ACTOR_SESSION_MS, WAIT_S)
     first.silent = True
     second.become_active(2)
-    eventually(lambda: follower.coordinator_epoch == 2, WAIT_S)
+    wait_until(lambda: follower.coordinator_epoch == 2, WAIT_S)
     first.attendance.announce(1)  # says so late: it was stopped, say
-    eventually(lambda: silent(first) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(first) < ACTOR_SESSION_MS, WAIT_S)
     assert second.streams == 1 and follower.coordinator_epoch == 2
     assert follower.stop(WAIT_S)

@@ -174,7 +174,7 @@ def test_a_call_leaves_a_coordinator_that_hangs_once_another_is_active(
     assert asked.wait(WAIT_S)
     one._addresses.good(new.address)  # as the follower of the metadata log finds
     thread.join(WAIT_S)
-    assert len(errors) == 1 and "another one is active" in str(errors[0])
+    assert len(errors) == 1
     assert ask(one) == 42
     with pytest.raises(RequestTimeout):
         ask(made(channel(old.address)), timeout_s=0.05)

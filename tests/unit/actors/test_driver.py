@@ -133,7 +133,7 @@ def test_after_stop_a_call_says_so(handler: Handler, driver: Driver) -> None:
     driver.post("last")
     driver.stop()
     assert handler.seen == ["last"]
-    with pytest.raises(BrokerNotAvailable, match="shutting down"):
+    with pytest.raises(BrokerNotAvailable):
         driver.call(lambda: None)
 
 

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue.testing import inprocess
+from rayqueue.testing import inprocess, wait_until
 from rayqueue.testing.inprocess import InProcessCluster
-from tests.integration.waiting import eventually
 
 WAIT_S = 20.0
 
@@ -29,8 +28,8 @@ def test_partitions_move_also_when_the_replica_actor_has_registered_before_its_b
 
     def late(options: Any, start_replica: Any, start_groups: Any) -> Any:
         start_replica(0)
-        replica = smaller.replicas[0, 0]
-        eventually(
+        replica = smaller._replicas[0, 0]
+        wait_until(
             lambda: replica.ready.is_set() or "registration" in replica.report().problem, WAIT_S, "that it registers"
         )
         return broker(options, start_replica, start_groups)

@@ -17,8 +17,8 @@ from rayqueue.actors.processes.directory_lock import DirectoryLock
 from rayqueue.actors.processes.hang_watch import HangWatch
 from rayqueue.actors.processes.lock_holder import Holder, holder_of
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout
+from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import InProcessCluster
-from tests.integration.waiting import eventually
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets, and processes known by their start")
 
@@ -101,7 +101,7 @@ def test_one_that_was_stopped_is_ended_and_so_is_its_successor_but_no_other(
     first.send_signal(signal.SIGSTOP)
     assert first.wait(WAIT_S) == -signal.SIGKILL
     second = start("well")
-    eventually(lambda: answers(tmp_path / "lock") and watch.watched[tmp_path / "lock"].misses.count == 0, WAIT_S)
+    wait_until(lambda: answers(tmp_path / "lock") and watch.watched[tmp_path / "lock"].misses.count == 0, WAIT_S)
     assert second.poll() is None
     second.send_signal(signal.SIGSTOP)
     assert second.wait(WAIT_S) == -signal.SIGKILL
@@ -165,7 +165,7 @@ def test_real_brokers_and_coordinators_answer_until_they_end_or_hang(tmp_path: P
         number = next(i for i in cluster._coordinators if i != stopped)
         lock = tmp_path / f"coordinator-{number}" / "lock"
         cluster._coordinators[number]._driver.call(lambda: stays_silent(lock))
-        assert answers(tmp_path / "1" / "lock") and eventually(lambda: answers(lock), WAIT_S)
+        assert answers(tmp_path / "1" / "lock") and wait_until(lambda: answers(lock), WAIT_S)
     assert not any(map(answers, locks))
 
 

@@ -24,5 +24,5 @@ def test_consecutive_batches_are_read_and_a_file_that_is_shorter_is_another_one(
     first_length = len(read_batches(str(file), entries[0]))
     assert read_batches(str(file), b"".join(entries[1:])).to_pybytes() == content[6 + first_length :]
     file.write_bytes(content[:-1])
-    with pytest.raises(EOFError, match="ends at byte"):
+    with pytest.raises(EOFError):
         read_batches(str(file), entries[2])

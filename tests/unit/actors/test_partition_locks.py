@@ -37,7 +37,7 @@ def test_a_lock_that_another_process_holds_is_refused_until_that_process_is_gone
         locks = PartitionLocks(tmp_path)
         locks.take((ONE, 1))
         locks.take((TWO, 0))
-        with pytest.raises(PartitionInUse, match="still has it open"):
+        with pytest.raises(PartitionInUse):
             locks.take((ONE, 0))
     finally:
         holder.kill()

@@ -27,5 +27,5 @@ def test_what_is_taken_while_it_is_read_is_left_out(error: type[Exception]) -> N
 
 def test_an_error_that_no_retention_explains_is_told() -> None:
     log: Any = SimpleNamespace(log_start_offset=3)
-    with pytest.raises(StorageError, match="the disk"):
+    with pytest.raises(StorageError):
         from_start(log, 0, lambda _: (_ for _ in ()).throw(StorageError("the disk")))

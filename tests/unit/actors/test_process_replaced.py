@@ -17,9 +17,9 @@ from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.actors.replication.replica_host import ReplicaHost
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced
 from rayqueue.protocol.messages.processes import RegisterBroker, RegisterGroupActor, RegisterReplicaActor
+from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import HOST, InProcessCluster
-from tests.integration.group_client import GroupClient
-from tests.integration.waiting import eventually
+from tests.unit.actors.group_client import GroupClient
 
 WAIT_S = 20.0
 
@@ -37,7 +37,7 @@ def late_broker(cluster: InProcessCluster, incarnation: str) -> RegisterBroker:
 
 def check_ends(cluster: InProcessCluster, replica: ReplicaHost, failures: list[BaseException]) -> None:
     try:
-        eventually(lambda: bool(failures), WAIT_S, "that it ends")
+        wait_until(lambda: bool(failures), WAIT_S, "that it ends")
         assert isinstance(failures[0], ProcessReplaced)
     finally:
         replica.stop()
@@ -52,7 +52,7 @@ def test_one_that_reads_of_a_registration_after_its_own_ends(tmp_path: Path) -> 
         cluster.stop_replica(0)
         failures: list[BaseException] = []
         replica = ReplicaHost(cluster._brokers[0].options, 0, failures.append)
-        eventually(lambda: replica.report().state == "running", WAIT_S, "that it serves")
+        wait_until(lambda: replica.report().state == "running", WAIT_S, "that it serves")
         assert not failures
         cluster._coordinators[cluster.active_coordinator_id or 0].ask(late("over"))
         check_ends(cluster, replica, failures)
@@ -81,10 +81,10 @@ def test_one_that_stands_by_takes_over_from_a_replaced_one(tmp_path: Path) -> No
         processes = [PartitionReplica(options, options.pool_size, failures.append)]
         try:
             cluster.stop_replica(0)
-            eventually(lambda: processes[0].report().state == "running", WAIT_S, "that it takes over")
+            wait_until(lambda: processes[0].report().state == "running", WAIT_S, "that it takes over")
             processes.append(PartitionReplica(options, 0, failures.append))
             cluster._coordinators[cluster.active_coordinator_id or 0].ask(late("over"))
-            eventually(lambda: bool(failures), WAIT_S, "that it ends")
+            wait_until(lambda: bool(failures), WAIT_S, "that it ends")
             processes.pop(0).stop()
             with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
                 assert producer.produce("t", b"x").result(WAIT_S).offset == 0
@@ -98,7 +98,7 @@ def test_one_that_stands_by_takes_over_from_a_replaced_one(tmp_path: Path) -> No
 def check_begins_anew(cluster: InProcessCluster, replaced: Broker, failures: list[BaseException]) -> None:
     """It ends, and the next one serves."""
     try:
-        eventually(lambda: bool(failures), WAIT_S, "that it ends")
+        wait_until(lambda: bool(failures), WAIT_S, "that it ends")
         assert isinstance(failures[0], ProcessReplaced)
     finally:
         replaced.stop()
@@ -175,7 +175,7 @@ def test_a_group_coordinator_in_whose_place_another_is_registered_ends(tmp_path:
         assert groups.ready.wait(WAIT_S) and not failures
         cluster._coordinators[cluster.active_coordinator_id or 0].ask(RegisterGroupActor(0, "over", HOST, 1))
         try:
-            eventually(lambda: bool(failures), WAIT_S, "that it ends")
+            wait_until(lambda: bool(failures), WAIT_S, "that it ends")
             assert isinstance(failures[0], ProcessReplaced)
         finally:
             groups.stop()

@@ -20,7 +20,7 @@ from rayqueue.actors.servers.calls import typed
 from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.coordination.records import GroupActorRecord
 from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Empty, Identity
-from tests.integration.waiting import eventually
+from rayqueue.testing import wait_until
 
 WAIT_S = 20.0
 HOST = "127.0.0.1"
@@ -100,7 +100,7 @@ def test_a_stopped_process_is_ended_and_its_successor_started(
     watched = Watched(process.port, lock)
     process.process.send_signal(signal.SIGSTOP)
     assert process.process.wait(WAIT_S) == -signal.SIGKILL
-    eventually(lambda: watched.started, WAIT_S)
+    wait_until(lambda: watched.started, WAIT_S)
     assert DirectoryLock(lock).try_acquire(), "its successor has the directory"
     watched.stop()
 
@@ -151,7 +151,7 @@ def test_one_that_answers_is_left_alone_and_so_is_one_that_is_not_there(
     lock = tmp_path / "lock"
     process = processes(lock)
     nobody = Watched(1, lock)
-    eventually(lambda: len(nobody.started) > 2, WAIT_S)
+    wait_until(lambda: len(nobody.started) > 2, WAIT_S)
     nobody.stop()
     assert process.process.poll() is None
 
@@ -172,7 +172,7 @@ def test_a_process_never_ends_itself(tmp_path: Path) -> None:
     server = DataServer(HOST, 0, identity=identity, actions={"identify": typed(Empty, silent)})
     watched = Watched(server.port, lock.path)
     assert pings.acquire(timeout=WAIT_S)
-    eventually(lambda: watched.watch._misses.count > process_watch.HANGS_AFTER + 2, WAIT_S)
+    wait_until(lambda: watched.watch._misses.count > process_watch.HANGS_AFTER + 2, WAIT_S)
     assert holder_of(lock.path) is None
     watched.stop()
     release.set()
@@ -210,4 +210,4 @@ def test_one_that_is_stopped_before_it_has_registered_is_ended(
         assert watch._connect() is None
     assert process.process.poll() is None, "one that runs may take its time"
     process.process.send_signal(signal.SIGSTOP)
-    eventually(lambda: watch._connect() is None and process.process.poll() == -signal.SIGKILL, WAIT_S)
+    wait_until(lambda: watch._connect() is None and process.process.poll() == -signal.SIGKILL, WAIT_S)

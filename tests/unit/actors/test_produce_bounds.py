@@ -12,8 +12,8 @@ import pytest
 import rayqueue
 from rayqueue.actors.driver import RunInLoop
 from rayqueue.actors.replication.produce_stream import ByteBudget, Window
+from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import InProcessCluster
-from tests.integration.waiting import eventually
 
 WAIT_S = 20.0
 
@@ -80,7 +80,7 @@ def test_a_budget_lets_bytes_in_while_they_fit_and_one_request_always() -> None:
     waiting = [in_thread(lambda: budget.acquire(50)) for _ in range(2)]
     assert all(map(is_blocked, waiting))
     budget.release(60)
-    eventually(lambda: sum(thread.is_alive() for thread in waiting) == 1, WAIT_S, "room for one of them")
+    wait_until(lambda: sum(thread.is_alive() for thread in waiting) == 1, WAIT_S, "room for one of them")
     budget.release(40)
     for thread in waiting:
         thread.join(WAIT_S)
@@ -104,7 +104,7 @@ def test_what_waits_for_a_follower_does_not_keep_others_out(tmp_path: Path) -> N
             rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as second,
         ):
             waiting = first.produce("slow", bytes(900_000))
-            eventually(lambda: led.log.log_end_offset == 1, WAIT_S, "that it is written")
+            wait_until(lambda: led.log.log_end_offset == 1, WAIT_S, "that it is written")
             second.produce("well", bytes(200_000), partition=beside).result(WAIT_S / 2)
             assert not waiting.done()
             goes_on.set()

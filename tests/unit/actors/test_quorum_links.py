@@ -13,7 +13,7 @@ from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_q
 from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.coordination.quorum.messages import AnyMessage, TransferRequest, Voter
 from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
-from tests.integration.waiting import eventually
+from rayqueue.testing import wait_until
 
 WAIT_S = 20.0
 HOST = "127.0.0.1"
@@ -46,7 +46,7 @@ def test_a_process_that_has_no_thread_left_for_a_while_is_heard_again(monkeypatc
             links.send(TransferRequest(ME, PEER, 2))  # what was said while there was no connection is lost
             return not heard.empty()
 
-        eventually(again, WAIT_S, "that it is heard")
+        wait_until(again, WAIT_S, "that it is heard")
     finally:
         links.stop()
         server.shutdown()
@@ -58,7 +58,7 @@ def test_a_peer_is_still_tried_after_thousands_of_attempts(monkeypatch: pytest.M
     links = QuorumLinks(ME, "c", None, lambda _: None, lambda _: None)
     try:
         links.send(TransferRequest(ME, PEER, 1))
-        eventually(lambda: len(pauses) > 2_000, WAIT_S)
+        wait_until(lambda: len(pauses) > 2_000, WAIT_S)
     finally:
         links.stop()
     assert pauses[:2] == [0.1, 0.2] and pauses[-1] == quorum_links.RETRY_MAX_S

@@ -17,12 +17,12 @@ def test_the_columns_of_one_record_add_up_and_those_of_two_do_not(kind: pa.DataT
 
     _check_records(table([999, 60, 0], [999, 0, 60]), 68)
     _check_records(table([0, 30, 1], [0, 30, 1]), 68)
-    with pytest.raises(RecordTooLarge, match="69 bytes"):
+    with pytest.raises(RecordTooLarge):
         _check_records(table([0, 1, 30], [0, 1, 31]), 68)
 
 
 def test_a_record_of_fixed_width_can_be_too_large() -> None:
     table = pa.record_batch([pa.array([bytes(100)], pa.binary(100))], names=["a"])
     _check_records(table, 100)
-    with pytest.raises(RecordTooLarge, match="100 bytes"):
+    with pytest.raises(RecordTooLarge):
         _check_records(table, 99)

@@ -12,8 +12,8 @@ import pytest
 
 import rayqueue
 from rayqueue.actors.replication import partition_table
+from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import InProcessCluster
-from tests.integration.waiting import eventually
 
 WAIT_S = 20.0
 
@@ -47,9 +47,9 @@ def test_a_topic_that_is_created_while_a_replica_actor_recovers_its_logs_stays(
             threads[0].start()
             assert opens.wait(WAIT_S)
             threads[1].start()
-            eventually(lambda: "new" in admin.list_topics(), WAIT_S, "that it is created")
+            wait_until(lambda: "new" in admin.list_topics(), WAIT_S, "that it is created")
             futures = [producer.produce("new", b"x", partition=number) for number in range(2)]
-            eventually(lambda: any(future.done() for future in futures), WAIT_S, "that one of them is led")
+            wait_until(lambda: any(future.done() for future in futures), WAIT_S, "that one of them is led")
             may_open.set()
             for thread in threads:
                 thread.join(WAIT_S)
@@ -82,7 +82,7 @@ def test_a_topic_that_is_deleted_while_a_replica_actor_is_away_leaves_no_files(
         if not is_log_there:
             shutil.rmtree(left)
         cluster.start_replica(0, slot)
-        eventually(lambda: not [*logs.iterdir(), *marks.iterdir()], WAIT_S, "that they are removed")
+        wait_until(lambda: not [*logs.iterdir(), *marks.iterdir()], WAIT_S, "that they are removed")
 
 
 def produce(cluster: InProcessCluster, topic: str) -> None:
@@ -122,7 +122,7 @@ def test_an_older_copy_of_the_metadata_is_refused(tmp_path: Path, is_lost: bool)
     for _ in range(3):
         with InProcessCluster(tmp_path, brokers=0) as cluster:
             cluster._launch_broker(0)
-            eventually(partial(refuses, cluster), WAIT_S, "that it says so")
+            wait_until(partial(refuses, cluster), WAIT_S, "that it says so")
     assert records(tmp_path, "new") == records(tmp_path, "old") == 1
     if is_lost:
         shutil.rmtree(tmp_path / "0" / "starts")  # as docs/operations.md says

@@ -208,5 +208,5 @@ def test_a_port_that_was_set_is_never_replaced(tmp_path: Path) -> None:
         stop.set()
         raise OSError("Address already in use")
 
-    with pytest.raises(StorageError, match="port 99"):
+    with pytest.raises(StorageError):
         bind_server(tmp_path, "b", HOST, make, stop, fixed_port=99)

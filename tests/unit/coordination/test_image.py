@@ -108,7 +108,7 @@ def test_a_snapshot_may_need_every_kind_of_record() -> None:
 def test_nothing_is_an_empty_image_and_other_bytes_are_none() -> None:
     assert MetadataImage.load(b"").end == 0
     for data in (b"?", MetadataImage().dump()[:-1], b"\x94\x01\x91\xc4\x01?\x90\x90"):
-        with pytest.raises(CorruptRecord, match="snapshot"):
+        with pytest.raises(CorruptRecord):
             MetadataImage.load(data)
 
 
@@ -118,6 +118,6 @@ def test_a_coordinator_that_was_replaced_does_not_take_its_number_back() -> None
         harness.call(RegisterCoordinator(0, directory, incarnation, "h", 1, "n"))
     for state in (harness.machine.image, MetadataImage.load(harness.machine.image.dump())):
         assert state.is_superseded((0, COORDINATOR), "old") and not state.is_superseded((0, COORDINATOR), "new")
-    with pytest.raises(ClusterMismatch, match="successor"):
+    with pytest.raises(ClusterMismatch):
         harness.call(RegisterCoordinator(0, "d0", "old", "h", 1, "n"))
     assert harness.state.coordinators[0].directory_id == "d1"

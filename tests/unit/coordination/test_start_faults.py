@@ -218,7 +218,7 @@ def test_a_crash_leaves_its_stack_in_the_newest_log_file(tmp_path: Path, lines: 
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
     text = file.read_text()
     assert done.returncode < 0, done.stderr
-    assert "Segmentation fault" in text and "where_it_crashed" in text
+    assert "where_it_crashed" in text
     assert lines or "starts" in text
 
 

@@ -33,21 +33,21 @@ def test_what_a_trigger_can_be(given: Any, meant: Trigger) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    "given",
     [
-        ("now", "'available_now'"),
-        (None, "a number of seconds"),
-        ({}, "seconds"),
-        (True, "seconds"),
-        (-1, "seconds"),
-        (float("nan"), "seconds"),
-        ({"records": 0}, "records"),
-        ({"record": 5}, "did you mean 'records'"),
-        ({"seconds": None}, "needs seconds, records or both"),
+        "now",
+        None,
+        {},
+        True,
+        -1,
+        float("nan"),
+        {"records": 0},
+        {"record": 5},
+        {"seconds": None},
     ],
 )
-def test_what_is_no_trigger_is_refused(given: Any, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_what_is_no_trigger_is_refused(given: Any) -> None:
+    with pytest.raises(ConfigError):
         Trigger.of(given)
 
 

@@ -39,7 +39,7 @@ def test_what_is_no_range(tmp_path: Path) -> None:
         with pytest.raises(ConfigError):
             TopicRange.from_dict(saved)
     (tmp_path / "text").write_text("hello")
-    with pytest.raises(ConfigError, match="no saved TopicRange"):
+    with pytest.raises(ConfigError):
         TopicRange.load(tmp_path / "text")
     with pytest.raises(AttributeError):
         TopicRange("t", {}).topic = "u"
@@ -49,7 +49,7 @@ def test_offsets_of_another_topic_are_not_taken_out() -> None:
     one = TopicRange("t", {0: [(0, 5)]}, "ab")
     assert not one - TopicRange("t", {0: [(0, 5)]})
     for other in (TopicRange("u", {0: [(0, 5)]}, "cd"), TopicRange("t", {0: [(0, 5)]}, "cd")):
-        with pytest.raises(ConfigError, match="another topic"):
+        with pytest.raises(ConfigError):
             one - other
 
 

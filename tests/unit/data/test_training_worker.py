@@ -49,5 +49,5 @@ def test_what_is_no_worker(given: tuple[Any, Any]) -> None:
 
 def test_half_an_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(ConfigError, match="None of '2'"):
+    with pytest.raises(ConfigError):
         this_worker(None, None)

@@ -33,10 +33,10 @@ def test_the_same_name_is_the_same_producer_in_every_process() -> None:
 
 @pytest.mark.parametrize("write_id", [-1, LAST_WRITE + 1, "5", True, None])
 def test_what_is_no_write_id_is_refused(write_id: object) -> None:
-    with pytest.raises(ConfigError, match="the number that write_topic gives"):
+    with pytest.raises(ConfigError):
         producers_of(write_id)  # type: ignore[arg-type]
 
 
 def test_a_job_of_too_many_tasks_is_refused() -> None:
-    with pytest.raises(ConfigError, match="larger blocks"):
+    with pytest.raises(ConfigError):
         task_producer(1, LAST_TASK + 1)

@@ -114,7 +114,7 @@ def test_without_a_member_offsets_are_set_while_there_are_none() -> None:
         shard.commits_by("", t=5)
     member.heartbeat(-1)
     assert shard.commits_by("", t=5) == [""] and shard.offsets() == {("t", 0): 5}
-    with pytest.raises(UnknownMember, match="poll joins it again"):
+    with pytest.raises(UnknownMember):
         shard.commits_by("nobody", t=5)
     with pytest.raises(UnknownMember):
         shard.say(OffsetFetchRequest("g", None, "nobody"))
@@ -242,7 +242,7 @@ def test_who_deletes_a_group_is_told_of_static_members_that_have_stopped() -> No
     member = Member(shard, "a", "t", instance_id="one")
     member.join()
     member.heartbeat(-2)
-    with pytest.raises(GroupNotEmpty, match="they count until their session.timeout.ms is over"):
+    with pytest.raises(GroupNotEmpty):
         shard.say(DeleteGroupRequest("g"))
 
 

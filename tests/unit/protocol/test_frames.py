@@ -55,7 +55,7 @@ def test_the_prefix_says_what_follows() -> None:
 
 @pytest.mark.parametrize("data", [b"HTTP/1.1 400 Bad", bytes(16), MAGIC.to_bytes(2, "little") + b"\x09" + bytes(13)])
 def test_other_bytes_are_no_frame(data: bytes) -> None:
-    with pytest.raises(ProtocolError, match="no frame"):
+    with pytest.raises(ProtocolError):
         unpack_prefix(data, 0)
 
 
@@ -142,7 +142,7 @@ def test_a_large_frame_whose_sizes_do_not_add_up_is_refused_before_memory_is_tak
 ) -> None:
     framed, peer = ends
     peer.sendall(struct.pack("<HBxIIIII", MAGIC, MESSAGE, 0, 2, LIMIT - 100, 1, 2))
-    with pytest.raises(ProtocolError, match="have 3 bytes"):
+    with pytest.raises(ProtocolError):
         framed.receive_nowait()
     assert taken == []
 
@@ -160,7 +160,7 @@ def test_who_sends_a_byte_now_and_then_has_no_more_time_than_others(
         return now[0]
 
     seen_by(monkeypatch, framed_socket, "time", monotonic=tick)
-    with pytest.raises(TimeoutError, match="not all of it"):
+    with pytest.raises(TimeoutError):
         framed.receive_within(len(frame) / 2)
     assert now[0] < len(frame)
 

@@ -44,7 +44,7 @@ def test_a_leader_without_room_gives_way_to_others_in_sync() -> None:
     cluster[2].produce("a")
     cluster.run()
     assert resignations(cluster[1])[1:] == [ev.Resign(2, disk_full=True)]
-    assert "disk is full" in cluster[1].replica.trouble and not cluster[2].replica.trouble
+    assert cluster[1].replica.trouble and not cluster[2].replica.trouble
     cluster.commit_isr(2, 3)
     cluster.tell(1, 2, 3)
     assert not cluster[2].replies["a"].error

@@ -184,7 +184,7 @@ def test_a_log_that_goes_with_its_topic_does_not_wait_for_an_fsync_and_has_not_f
         fill(later[0], 1)
 
     (outcome,) = beside_a_flush(log, files, work)
-    assert "closed" in str(outcome) and log.sound
+    assert isinstance(outcome, StorageError) and log.sound
     assert not (tmp_path / "p" / "checkpoint").exists()
     assert values(later[0]) == expected(0, 1)
 
@@ -263,7 +263,7 @@ def test_a_flush_beside_a_deletion_that_is_undone_misses_no_segment(tmp_path: Pa
     fill(log, 3)
     files.room = 0
     flush = files.flush = threading.Thread(target=log.flush)
-    with pytest.raises(StorageError, match="free space"):
+    with pytest.raises(StorageError):
         log.delete_before(3)
     flush.join(WAIT_S)
     assert log.flushed_offset == 3

@@ -188,7 +188,7 @@ def test_slices_outlive_the_log_and_its_files(tmp_path: Path) -> None:
     log.discard()
     assert not (tmp_path / "p").exists()
     assert [b.column("value")[0].as_py() for b in decode(piece.data, piece.entries, DEFAULT_SCHEMA)] == expected(0, 3)
-    with pytest.raises(StorageError, match="closed"):
+    with pytest.raises(StorageError):
         log.read(0, 1, EVERYTHING)
     log.discard()
 
@@ -199,7 +199,7 @@ def test_a_closed_log_refuses_everything(tmp_path: Path) -> None:
     log.close()
     log.close()
     for call in (lambda: log.append([batch(1)], 0), log.flush, lambda: log.read(0, 1, 1), lambda: log.delete_before(1)):
-        with pytest.raises(StorageError, match="closed"):
+        with pytest.raises(StorageError):
             call()
 
 

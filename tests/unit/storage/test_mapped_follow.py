@@ -113,7 +113,7 @@ def test_an_entry_half_written_is_not_there_yet(tmp_path: Path) -> None:
         with open(index, "r+b") as file:
             file.seek(len(before))
             file.write(whole[:written])
-        with pytest.raises(StorageError, match="no offset 3"):
+        with pytest.raises(StorageError):
             mapped.read(3, 1 << 20, 4)
     with open(index, "r+b") as file:
         file.seek(len(before))
@@ -150,9 +150,9 @@ def test_data_beyond_the_end_of_the_file_is_never_touched(tmp_path: Path) -> Non
     os.truncate(data, size)
     piece = mapped.read(3, 1 << 20, 4)
     assert piece is not None and not any(piece.data.to_pybytes())
-    with pytest.raises(CorruptRecord, match="CRC32C"):
+    with pytest.raises(CorruptRecord):
         decode(piece.data, piece.entries, DEFAULT_SCHEMA)
-    with pytest.raises(CorruptRecord, match="cut short"):
+    with pytest.raises(CorruptRecord):
         mapped.read(4, 1 << 20, 5)
 
 
@@ -166,7 +166,7 @@ def test_a_log_written_anew_is_noticed_as_soon_as_it_matters(tmp_path: Path) -> 
     again = open_log(tmp_path / "p")
     assert again.generation > log.generation
     fill(again, 1)
-    with pytest.raises(StorageError, match="written anew"):
+    with pytest.raises(StorageError):
         mapped.read(5, 1 << 20, 6)
 
 

@@ -14,7 +14,7 @@ from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 from rayqueue.storage import files
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log
-from tests.integration.waiting import eventually
+from rayqueue.testing import wait_until
 from tests.unit.storage.harness import EVERYTHING, FastFiles, batch, config, expected, fill, names, open_log, values
 
 DAY = 24 * 3600 * 1000
@@ -241,7 +241,7 @@ def test_who_deletes_a_large_segment_does_not_wait_until_the_disk_has_freed_it(
     assert closed.empty() and os.fstat(held).st_ino == inode
     monkeypatch.undo()
     files.freeing.close(held)
-    eventually(lambda: not is_open(held, inode), 10.0)
+    wait_until(lambda: not is_open(held, inode), 10.0)
 
 
 def is_open(descriptor: int, inode: int) -> bool:

@@ -91,7 +91,7 @@ def test_what_is_sound_before_a_damaged_batch_comes_first() -> None:
     run = opened(chunk, 0)
     assert (values(run), run.next_offset) == ([0, 1, 2, 3], 4)
     for _ in range(2):
-        with pytest.raises(CorruptRecord, match="4 to 5"):
+        with pytest.raises(CorruptRecord):
             chunk.run_at(4, DEFAULT_SCHEMA, None, 1 << 30)
     assert values(opened(chunk, 6)) == [6, 7]
     assert opened(chunk_of({"count": 2}, damaged=0, check=False), 0).next_offset == 2

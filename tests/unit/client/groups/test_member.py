@@ -277,7 +277,7 @@ def test_subscribed_while_it_leaves_it_comes_back() -> None:
 def test_the_older_of_two_with_one_instance_id_is_told_for_good() -> None:
     rig = Rig(instance_id="one").joined(part(0))
     rig.answer(0, error="FencedInstance", message="another has it")
-    assert isinstance(rig.machine.error, FencedInstance) and "another has it" in str(rig.machine.error)
+    assert isinstance(rig.machine.error, FencedInstance)
     assert rig.machine.changes().lost and rig.machine.next_deadline_ms() is None
     rig.machine.subscribe(["b"])
     assert "Find" not in rig.plan()

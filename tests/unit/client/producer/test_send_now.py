@@ -19,7 +19,7 @@ from rayqueue.client.producer.sender import Sender
 from rayqueue.client.producer.transport import Transport
 from rayqueue.producer import Producer
 from rayqueue.protocol.messages.metadata import PartitionInfo
-from tests.integration.waiting import eventually
+from rayqueue.testing import wait_until
 from tests.interrupting import Interrupter, codes_of
 from tests.unit.client.producer.fake_cluster import WAIT_S, FakeCluster, FakeLink, producing
 
@@ -66,7 +66,7 @@ def test_a_lone_record_is_sent_by_its_own_thread(senders: list[threading.Thread]
     def send() -> None:
         producer.produce("t", b"x").result(WAIT_S)
 
-    assert eventually(lambda: by_own_thread(senders, send), WAIT_S)
+    assert wait_until(lambda: by_own_thread(senders, send), WAIT_S)
 
 
 def test_a_table_is_sent_by_its_own_thread_where_that_is_but_a_notice(
@@ -77,7 +77,7 @@ def test_a_table_is_sent_by_its_own_thread_where_that_is_but_a_notice(
     def send() -> None:
         assert producer.produce_batch("t", [{"value": b"x"}]).result(WAIT_S)[0][2] == 1
 
-    assert eventually(lambda: by_own_thread(senders, send), WAIT_S)
+    assert wait_until(lambda: by_own_thread(senders, send), WAIT_S)
 
 
 @pytest.mark.parametrize("shared", [True, False])
@@ -91,7 +91,7 @@ def test_tables_without_room_go_together_when_there_is(cluster: FakeCluster, pro
         full = min(number + 1, 5)  # by then the server owes as many answers as it may
         cluster.wait_for(lambda full=full: len(cluster.requests) == before + full)
     link = cluster.links[0]
-    while eventually(lambda: link.unanswered or all(future.done() for future in futures), WAIT_S) is not True:
+    while wait_until(lambda: link.unanswered or all(future.done() for future in futures), WAIT_S) is not True:
         link.answer()
     assert [future.result(WAIT_S) for future in futures] == [[(0, number + 1, 1)] for number in range(40)]
     assert len(cluster.requests) < before + 10, "40 tables"

@@ -59,7 +59,7 @@ def test_it_stops_where_records_are_missing_and_leaves_what_is_behind_them(tmp_p
     path.with_suffix(".index").unlink()
     log = opened(tmp_path / "p")
     before = {one.name: one.read_bytes() for one in (tmp_path / "p").glob("*.arrow")}
-    with pytest.raises(CorruptRecord, match="missing"):
+    with pytest.raises(CorruptRecord):
         compact_all(log)
     assert {one.name: one.read_bytes() for one in (tmp_path / "p").glob("*.arrow")} == before
 

@@ -1,0 +1,103 @@
+"""Handles Ctrl-C and SIGTERM so that no process outlives a chaos run.
+
+A signal raises `Interrupted` in the main thread, which unwinds the `with` blocks of the run. Any process that remains
+is found among the descendants of this process and ended by its id. Orphans remain descendants because this process is
+a child subreaper (see prctl(2)).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from tests.chaos.processes import descendants, running, send
+
+SIGNALS = (signal.SIGINT, signal.SIGTERM)
+STATUS = 130  # The shell's exit status for a program that Ctrl-C ended.
+UNWIND_WAIT_S = 30.0
+SIGNAL_WAIT_S = 5.0
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class Interrupted(KeyboardInterrupt):
+    """The run received SIGINT or SIGTERM."""
+
+
+class Interruption:
+    """Turns the first signal into `Interrupted`, and ends all processes that were started inside the block.
+
+    Attributes:
+        asked: Whether a signal has arrived.
+    """
+
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self.asked = False
+        self._log = log
+        self._closed = threading.Event()
+        self._before: set[int] = set()
+        self._handlers: dict[signal.Signals, Any] = {}
+
+    def __enter__(self) -> Interruption:
+        _set_subreaper(True)
+        self._before = set(descendants(os.getpid()))
+        self._handlers = {number: signal.getsignal(number) for number in SIGNALS}
+        self.arm()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+        self._end_processes()
+        _set_subreaper(False)
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+
+    def arm(self) -> None:
+        """Installs the signal handlers. Call it again after `ray.init`, which replaces the SIGTERM handler."""
+        for number in SIGNALS:
+            signal.signal(number, self._on_signal)
+
+    def check(self) -> None:
+        """Raises `Interrupted` if a signal has arrived. A destructor may have swallowed the first exception."""
+        if self.asked:
+            raise Interrupted
+
+    def _started(self) -> set[int]:
+        return set(descendants(os.getpid())) - self._before
+
+    def _end_processes(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            # A process that is exiting can start or orphan others, so look again until none is left.
+            deadline = time.monotonic() + SIGNAL_WAIT_S
+            signalled: set[int] = set()
+            while (left := set(filter(running, self._started()))) and time.monotonic() < deadline:
+                send(left - signalled, number)
+                signalled |= left
+                time.sleep(0.02)
+        for pid in self._started():
+            try:
+                os.waitpid(pid, os.WNOHANG)
+            except ChildProcessError:
+                continue  # Its parent has already reaped it.
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if self.asked or self._closed.is_set():
+            self._log("The run is already stopping.")
+            return
+        self.asked = True
+        threading.Thread(target=self._end_if_stuck, name="interruption", daemon=True).start()
+        raise Interrupted(signal.Signals(number).name)
+
+    def _end_if_stuck(self) -> None:
+        if not self._closed.wait(UNWIND_WAIT_S):
+            self._end_processes()
+
+
+def _set_subreaper(enabled: bool) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, int(enabled), 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")

@@ -1,0 +1,50 @@
+"""Finds and signals processes by id through /proc. Linux only."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+PROC = Path("/proc")
+
+
+def all_pids() -> list[int]:
+    return [int(entry.name) for entry in PROC.iterdir() if entry.name.isdigit()]
+
+
+def _stat(pid: int) -> list[str]:
+    """Returns the fields of /proc/PID/stat after the command name, or an empty list if the process is gone."""
+    try:
+        return (PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def running(pid: int) -> bool:
+    """Returns whether the process exists and is not a zombie."""
+    fields = _stat(pid)
+    return bool(fields) and fields[0] not in "ZX"
+
+
+def descendants(root: int) -> list[int]:
+    """Returns the process and all of its descendants."""
+    children = defaultdict(list)
+    for pid in all_pids():
+        if fields := _stat(pid):
+            children[int(fields[1])].append(pid)
+    found = [root]
+    for pid in found:
+        found.extend(children[pid])
+    return found
+
+
+def send(pids: Iterable[int], number: signal.Signals) -> None:
+    """Sends a signal to those of the processes that still exist."""
+    for pid in pids:
+        try:
+            os.kill(pid, number)
+        except ProcessLookupError:
+            continue
