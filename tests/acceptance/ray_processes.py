@@ -13,6 +13,8 @@ from rayqueue.testing import wait_until
 
 # Ray needs several seconds to start a process on a busy machine.
 RAY_TIMEOUT = 60.0
+# Settings for a client whose request waits for such a start.
+PATIENT = {"request_timeout_ms": int(RAY_TIMEOUT * 1000)}
 
 
 def wait_for_status(cluster: Any, condition: Callable[[Any], Any], description: str) -> Any:

@@ -150,6 +150,14 @@ def test_corrupt_batch_of_the_only_replica_raises_and_can_be_skipped(single: Env
     assert single.stored_bytes(0, topic) == stored
 
 
+def test_check_crcs_can_be_disabled(single: Env):
+    topic, value = single.topic(), bytes(10_000)
+    single.producer().produce(topic, value).result(TIMEOUT)
+    single.cluster.corrupt_record(0, topic, offset=0)
+    (message,) = single.read(topic, check_crcs=False)
+    assert (len(message.value), sum(message.value)) == (len(value), 1)
+
+
 def test_lost_files_of_one_partition_do_not_affect_other_partitions(single: Env):
     damaged, intact = filled_topic(single), filled_topic(single)
     single.cluster.stop_replica(0)

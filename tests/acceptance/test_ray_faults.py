@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 import rayqueue
-from tests.acceptance.ray_processes import process_title, send_signal, wait_for_status, wait_until_healthy
+from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env, continuous_traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -109,7 +109,7 @@ def test_hung_process_is_replaced(env: Env, cluster, role):
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.soak)])
 def test_commits_survive_the_loss_of_the_group_coordinators_process(env: Env, cluster, group, fault):
-    partition, consumer = (env.topic(), 0), env.consumer(group_id=group)
+    partition, consumer = (env.topic(), 0), env.consumer(group_id=group, **PATIENT)
     consumer.commit(offsets={partition: 7})
     victim = process_serving(env, "__consumer_offsets", "groups")
     send_signal(victim, fault)
@@ -143,6 +143,7 @@ def test_first_coordinator_rejoins_after_losing_its_directory(env: Env, cluster)
     assert topic in [described.name for described in status.topics]
 
 
+@pytest.mark.soak
 def test_standby_process_takes_over_from_a_killed_replica_actor(ray_connection):
     def with_role(status, role: str) -> list:
         return [process for process in status.processes if (process.role, process.state) == (role, "running")]

@@ -16,7 +16,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.ray_processes import process_title, send_signal, wait_for_status, wait_until_healthy
+from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
@@ -54,7 +54,8 @@ def assert_not_running(name: str) -> None:
 
 def test_status_describes_every_process_and_topic(env: Env, cluster, data_dir, group):
     topic = env.topic(4)
-    env.consumer(group_id=group).commit(offsets={(topic, 0): 0})  # The first group starts the group coordinator.
+    # The first group starts the group coordinator.
+    env.consumer(group_id=group, **PATIENT).commit(offsets={(topic, 0): 0})
     status = wait_until_healthy(cluster)
     assert (status.problems, status.needs_token, cluster.token) == ([], False, None)
     assert sorted(process.role for process in status.processes) == sorted(ACTOR_CLASSES)
@@ -111,7 +112,7 @@ assert rayqueue.connect().cluster_id == {cluster.cluster_id!r}
 def test_shutdown_ends_all_processes_and_start_restores_all_data(env: Env, cluster, data_dir, group):
     topic = env.topic(config={"retention.ms": 123_456_789})
     env.fill(topic, 10)
-    with env.consumer(group_id=group) as consumer:
+    with env.consumer(group_id=group, **PATIENT) as consumer:
         consumer.commit(offsets={(topic, 0): 7})
     before = cluster.status()
     rayqueue.shutdown()

@@ -1,0 +1,65 @@
+"""The public names of the package, and the libraries that importing them loads."""
+
+from __future__ import annotations
+
+import inspect
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import rayqueue
+
+ROOT = Path(__file__).parents[2]
+
+
+def run_python(code: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("module", [rayqueue, rayqueue.testing], ids=lambda module: module.__name__)
+def test_every_public_name_exists_and_has_a_docstring(module):
+    assert dir(module) == sorted(module.__all__)
+    undocumented = []
+    for name in module.__all__:
+        exported = getattr(module, name)
+        members = vars(exported).items() if inspect.isclass(exported) else ()
+        for member, value in [("", exported), *members]:
+            is_code = callable(value) or isinstance(value, property)
+            if is_code and not member.startswith("_") and not inspect.getdoc(value):
+                undocumented.append((name, member))
+    assert undocumented == []
+
+
+def test_unknown_name_raises_attribute_error():
+    assert not hasattr(rayqueue, "no_such_name")
+
+
+def test_special_offsets_have_kafkas_values():
+    assert (rayqueue.OFFSET_BEGINNING, rayqueue.OFFSET_END) == (-2, -1)
+
+
+def test_all_errors_share_a_base_class():
+    assert all(issubclass(getattr(rayqueue.errors, name), rayqueue.RayQueueError) for name in dir(rayqueue.errors))
+
+
+@pytest.mark.parametrize(
+    ("statement", "unwanted"),
+    [
+        ("import rayqueue", {"ray", "pyarrow", "pandas", "numpy"}),
+        ("import rayqueue.cli.main", {"ray", "pyarrow", "pandas", "rich"}),
+        ("from rayqueue import AdminClient, Consumer, Producer, testing", {"ray"}),
+    ],
+)
+def test_import_does_not_load_unneeded_libraries(statement, unwanted):
+    result = run_python(f"{statement}; import sys; print(*sys.modules)")
+    assert result.returncode == 0, result.stderr
+    assert unwanted & set(result.stdout.split()) == set()
+
+
+def test_actors_cannot_be_imported_as_a_top_level_package():
+    """Two names for one module would break pickling."""
+    result = run_python("import actors")
+    assert result.returncode != 0
+    assert "rayqueue.actors" in result.stderr
