@@ -25,9 +25,13 @@ log = logging.getLogger(__name__)
 
 # A Ray of our own serves a log and its clients; nothing of ours lies in the object store.
 OBJECT_STORE_BYTES = 256 * 1024 * 1024
-# Its workers are brokers, and tasks that talk to them: they run no lower than the processes that wait for them (Ray's
-# own default is nice 15).
-SYSTEM_CONFIG = {"worker_niceness": 0}
+SYSTEM_CONFIG = {
+    # Ray's default of nice 15 would give the brokers a lower CPU priority than their clients.
+    "worker_niceness": 0,
+    # Ray prints a warning at four times this number of workers. Its default, the CPU count, triggers that warning for a
+    # normal cluster on a small machine.
+    "worker_maximum_startup_concurrency": max(8, os.cpu_count() or 1),
+}
 CONNECT_TIMEOUT_S = 3.0
 HEAD_START_TIMEOUT_S = 60.0
 HEAD_STOP_TIMEOUT_S = 20.0

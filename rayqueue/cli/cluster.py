@@ -30,9 +30,9 @@ OVERVIEW_TIMEOUT_S = 5.0
 MAX_PARTITION_ERRORS = 5
 
 
-def exit_on_sigterm() -> None:
-    """Make SIGTERM raise `SystemExit`, so that a command cleans up as it does after Ctrl-C."""
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+def exit_on_signal(number: signal.Signals) -> None:
+    """Make a signal raise `SystemExit`, so that a command cleans up as it does after Ctrl-C."""
+    signal.signal(number, lambda *_: sys.exit(128 + number))
 
 
 @contextmanager
@@ -91,12 +91,15 @@ def start(
     with _show_progress():
         from rayqueue import cluster as api
 
-        running = api.start(name=cluster, brokers=brokers, data_dir=data_dir, config=config or None, stay=not block)
+        # Also with --block, Ray must run as its own process. Otherwise `ray.init()` in other programs does not find it.
+        running = api.start(name=cluster, brokers=brokers, data_dir=data_dir, config=config or None, stay=True)
     if not block:
         _print_started(running, as_json)
         return
     try:
-        exit_on_sigterm()  # Ray has installed its own handler.
+        exit_on_signal(signal.SIGTERM)  # Ray has installed its own handler.
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` ignores it.
+            exit_on_signal(signal.SIGHUP)
         _print_started(running, as_json)
         output.info("Press Ctrl-C to shut down.")
         while True:

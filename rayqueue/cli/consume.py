@@ -130,7 +130,7 @@ def consume(
         rayqueue topic consume clicks -g stats
         rayqueue topic consume flights -e --output-file flights.parquet
     """
-    if output_file == Path("-"):
+    if output_file in (Path("-"), Path("/dev/stdout")):
         output_file = None
     output_format = _choose_format(output_format, as_json, output_file, formatter)
     mode = _choose_file_mode(output_file, output_format, force, append)

@@ -15,7 +15,7 @@ import click
 
 import rayqueue
 from rayqueue.cli import output
-from rayqueue.cli.cluster import exit_on_sigterm, restart, shutdown, start, status
+from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
 from rayqueue.cli.demo import demo
 from rayqueue.cli.doctor import doctor
 from rayqueue.cli.group import group_commands
@@ -88,6 +88,10 @@ def _handle_errors() -> Iterator[None]:
         raise
     except KeyboardInterrupt:
         raise click.exceptions.Exit(128 + signal.SIGINT) from None
+    except SystemExit as stop:
+        if stop.code == signal.SIGTERM:  # Ray's SIGTERM handler exits with the plain signal number.
+            raise click.exceptions.Exit(128 + signal.SIGTERM) from None
+        raise
     except BrokenPipeError:
         # The reader has closed the pipe, as `head` does. That is not an error.
         output.discard_stdout()
@@ -159,7 +163,7 @@ for _command in (demo, start, status, restart, shutdown, doctor, topic_commands,
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the `rayqueue` command and exit the process."""
-    exit_on_sigterm()
+    exit_on_signal(signal.SIGTERM)
     output.open_closed_streams()
     cli.main(args=None if arguments is None else list(arguments), prog_name="rayqueue")
     raise AssertionError("click exits the process")

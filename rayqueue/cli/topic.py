@@ -381,10 +381,11 @@ def reassign(
     as_json: bool,
     connection: Connection,
 ) -> None:
-    """Move partitions to other brokers, or change their replication factor.
+    """Change the brokers that store partitions.
 
-    List the new replicas of each partition by broker ID, with the preferred leader first. The old replicas are deleted
-    once the new ones are in sync. Clients can produce and consume during the move.
+    Use this command to move partitions or to change their replication factor. List the new replicas of each partition
+    by broker ID, with the preferred leader first. The old replicas are deleted once the new ones are in sync. Clients
+    can produce and consume during the move.
 
     Examples:
 

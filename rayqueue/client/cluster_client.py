@@ -289,9 +289,9 @@ class ClusterClient:
     def _unknown(self, name: str) -> str:
         names = [topic.name for topic in self.metadata().topics]
         near = difflib.get_close_matches(name, names, n=1)
-        hint = f"did you mean {near[0]!r}? Else create" if near else "create"
+        hint = f" Did you mean {near[0]!r}?" if near else ""
         how = f"`rayqueue topic create {name}` or AdminClient().create_topic({name!r})"
-        return f"there is no topic {name!r}: {hint} it with {how}"
+        return f"Topic {name!r} does not exist.{hint} To create it, use {how}."
 
     def partition(self, topic: str, partition: int) -> PartitionInfo:
         """A partition's metadata.

@@ -83,7 +83,7 @@ def _member(around: Surroundings, group: GroupState, member_id: str, times: Time
 def _known(around: Surroundings, group_id: str) -> GroupState:
     group = around.state.groups.get(group_id)
     if group is None:
-        raise GroupNotFound(f"there is no group {group_id!r}: `rayqueue group list` shows all")
+        raise GroupNotFound(f"Group {group_id!r} does not exist. Run `rayqueue group list` to see all groups.")
     return group
 
 
@@ -97,8 +97,8 @@ def delete(around: Surroundings, request: DeleteGroupRequest) -> Result:
     if request.partitions is None:
         if group.members:
             away = sum(member.away for member in group.members.values())
-            hint = f" ({away} have, and are static: they count until their session.timeout.ms is over)" if away else ""
-            raise GroupNotEmpty(f"group {group.group_id!r} has {len(group.members)} members: stop them first{hint}")
+            hint = " A stopped static member counts until its session.timeout.ms expires." if away else ""
+            raise GroupNotEmpty(f"Group {group.group_id!r} has active members. Stop its consumers first.{hint}")
         return Result(wholly(group), Empty())
     read = {name: m for m, member in group.members.items() for name in member.topics}
     for one in request.partitions:

@@ -95,7 +95,7 @@ def segment_files(path: str) -> list[str]:
     if os.path.isdir(path):
         bases = segment_bases(os.listdir(path))
         if not bases and not os.path.exists(os.path.join(path, checkpoints.NAME)):
-            raise StorageError(f"{path} is not a log: it holds no segments; give a partition's directory")
+            raise StorageError(f"Found no log segments in {path}. Pass the directory of a partition.")
         return [segment_path(path, base, DATA_SUFFIX) for base in bases]
     stem = os.path.basename(path)[: -len(DATA_SUFFIX)]
     if path.endswith(DATA_SUFFIX) and len(stem) == 20 and stem.isdigit() and os.path.isfile(path):

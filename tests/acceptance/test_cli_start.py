@@ -12,6 +12,15 @@ import pytest
 
 from tests.acceptance.cli_support import COMMAND
 
+PROGRAM = """
+import rayqueue
+
+with rayqueue.Producer() as producer:
+    producer.produce("events", b"hello")
+assert rayqueue.read_topic("events").count() == 1
+assert rayqueue.start().cluster_id == rayqueue.connect().cluster_id
+"""
+
 
 class NewUser:
     """Runs commands with an empty home directory and without any Ray or rayqueue variables."""
@@ -51,7 +60,7 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     assert started.stderr, "progress goes to standard error"
 
     user.json("topic", "create", "events")
-    user.run(sys.executable, "-c", "import rayqueue\nwith rayqueue.Producer() as p: p.produce('events', b'hello')")
+    user.run(sys.executable, "-c", PROGRAM)
     assert max(map(len, user.run(*COMMAND, "status").stdout.replace(str(data_dir), "").splitlines())) <= 100
     assert user.json("doctor")["healthy"]
     assert not user.json("shutdown", "--name", "other")["stopped"]

@@ -98,11 +98,8 @@ class AdminGroups:
             told = DescribeGroupResponse(group, "Empty", 0, "", -1, -1, [], [])
         if told.members:
             static = any(member.instance_id for member in told.members)
-            hint = " (a static one counts until its session.timeout.ms is over)" if static else ""
-            raise GroupNotEmpty(
-                f"group {group!r} has {len(told.members)} members: stop them first{hint}, "
-                "or their commits would undo this"
-            )
+            hint = " A stopped static member counts until its session.timeout.ms expires." if static else ""
+            raise GroupNotEmpty(f"Group {group!r} has active members. Stop its consumers first.{hint}")
         names = {topic.topic_id: topic.name for topic in self._client.metadata().topics}
         before = {(names[c.topic_id], c.partition): c.offset for c in told.offsets if c.topic_id in names}
         after = reset_targets(self._client, to, before, topics, self._client.request_timeout_s)

@@ -306,5 +306,5 @@ def _leaders(state: ClusterState, topic_id: bytes, first: int = 0, lost_too: boo
 def _topic(state: ClusterState, name: str) -> Topic:
     topic = state.topics.get(name)
     if topic is None:
-        raise UnknownTopicOrPartition(f"there is no topic {name!r}; `rayqueue topic list` shows those that exist")
+        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist. Run `rayqueue topic list` to see all topics.")
     return topic

@@ -6,7 +6,7 @@ from datetime import datetime, timezone
 
 import pytest
 
-from rayqueue.cli.positions import parse_time
+from rayqueue.cli.offsets import parse_position
 from rayqueue.client import arguments
 from rayqueue.client.producer.encoding import records
 
@@ -16,4 +16,6 @@ from rayqueue.client.producer.encoding import records
 def test_all_round_down(zone: timezone | None, micros: int) -> None:
     second = datetime(2026, 1, 31, 12, tzinfo=zone)
     when, ms = second.replace(microsecond=micros), int(second.timestamp()) * 1000 + micros // 1000
-    assert records.timestamp_ms(when) == arguments.timestamp_ms(when) == parse_time(when.isoformat()) == ms
+    assert (
+        records.timestamp_ms(when) == arguments.timestamp_ms(when) == parse_position("@" + when.isoformat()).value == ms
+    )
