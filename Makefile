@@ -117,7 +117,7 @@ types: wheel
 	  $(abspath $(BIN))/mypy --config-file ../../pyproject.toml --cache-dir ../mypy $$what; done
 
 bench: $(BENCH)
-	$(BIN)/python -m benchmarks $(ARGS)
+	$(BIN)/python -m benchmarks run $(ARGS)
 
 clean:
 	rm -rf build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache

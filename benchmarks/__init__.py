@@ -1,1 +1,12 @@
-"""Benchmarks of rayqueue: `python -m benchmarks`, or `make bench`. docs/performance.md tells method and results."""
+"""Benchmarks of rayqueue against Kafka, `ray.util.queue` and `ray.data.read_kafka`. They require Linux.
+
+Run `python -m benchmarks --help` from the root of the repository. To read the code, start with a workload:
+
+* `workloads/` declares the metrics, their targets and the code that measures them.
+* `session.py` provides the clusters and the alternating rounds that the workloads use.
+* `systems/` starts rayqueue and Kafka behind one interface.
+* `nodes.py` runs servers and load generators on the nodes of a Ray cluster.
+* `metrics.py` and `results.py` define what is recorded. `report.py` and `chart.py` present it.
+
+The load generator is `rayqueue.perf`.
+"""

@@ -1,16 +1,178 @@
-"""`python -m benchmarks`."""
+"""The command line of the benchmarks."""
 
-import os
+from __future__ import annotations
+
+import contextlib
+import fnmatch
 import signal
 import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from types import FrameType
 
-# Importing takes a second or two, in which nothing has been started yet: a signal just ends it, without a traceback.
-for number in (signal.SIGINT, signal.SIGTERM):
-    signal.signal(number, lambda *_: os._exit(130))
+import click
 
-# While Ray starts it answers SIGTERM itself, by half a minute of draining that nobody needs here.
-os.environ.setdefault("RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S", "0")
+from benchmarks.report import format_number, format_report
+from benchmarks.results import Results, describe_environment
+from benchmarks.session import Options, Session
+from benchmarks.workloads import METRICS, WORKLOADS
+from benchmarks.workloads.base import Workload
 
-from benchmarks.cli import main  # noqa: E402
+_EXIT_INTERRUPTED = 130
+_RESULTS_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
 
-sys.exit(main())
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+def main() -> None:
+    """Measure rayqueue against Kafka, ray.util.queue and ray.data.read_kafka."""
+
+
+@main.command("list")
+def list_workloads() -> None:
+    """List the workloads and what they measure."""
+    for workload in WORKLOADS:
+        for index, metric in enumerate(workload.metrics):
+            click.echo(f"{'' if index else workload.name:18}{metric.title}")
+
+
+@main.command()
+@click.argument("names", nargs=-1)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="build/benchmarks.json",
+    help="The results file. It is saved after each workload.",
+)
+@click.option("--update", is_flag=True, help="Keep the other workloads' results in an existing results file.")
+@_baseline_option
+@click.option("--quick", is_flag=True, help="Run one small round to check that everything works.")
+@click.option("--rounds", type=click.IntRange(min=1), help="Number of measured rounds.  [default: 5, or 1 if quick]")
+@click.option("--kafka/--no-kafka", default=True, help="Compare with Kafka, which requires Java 17 and Maven.")
+@click.option(
+    "--address",
+    metavar="HOST:PORT",
+    help="Run on this Ray cluster instead of a local one. Run the command on one of its nodes. Every node needs "
+    "rayqueue[bench], and Ray should be started with RAY_worker_niceness=0.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
+    default=tempfile.gettempdir(),
+    help="Directory on each node for the brokers' temporary data. It should be on a disk with 5 GB free.",
+)
+@click.option(
+    "--cache-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="~/.cache/rayqueue-benchmarks",
+    help="Directory on each node that keeps the downloaded Kafka.",
+)
+def run(
+    names: Sequence[str],
+    output: Path,
+    update: bool,
+    baseline: Path | None,
+    quick: bool,
+    rounds: int | None,
+    kafka: bool,
+    address: str | None,
+    data_dir: Path,
+    cache_dir: Path,
+) -> None:
+    """Run the workloads with the given NAMES, or all of them, and print the report.
+
+    A name may be a pattern, such as 'latency-*'. A full run takes about 20 minutes. If a workload fails, the run
+    continues and exits with status 1. A missed target does not affect the exit status.
+    """
+    workloads = _select(names)
+    if not str(cache_dir).startswith("~"):  # Each node expands "~" to its own home directory.
+        cache_dir = cache_dir.resolve()
+    options = Options(address, rounds or (1 if quick else 5), quick, kafka, data_dir, cache_dir)
+    earlier = Results.load(baseline) if baseline else None
+    results = Results.load(output) if update and output.exists() else Results()
+    if results.environment.get("quick", quick) != quick:
+        raise click.UsageError(f"Cannot mix quick and full results in {output}.")
+    results.environment |= {**describe_environment(), "rounds": options.rounds, "quick": quick}
+
+    signal.signal(signal.SIGINT, _interrupt)
+    try:
+        with contextlib.closing(Session(options)) as session:
+            for number, workload in enumerate(workloads, 1):
+                session.log(f"Workload {number} of {len(workloads)}: {workload.name}")
+                _run_workload(session, workload, results)
+                results.save(output)
+    except KeyboardInterrupt:
+        click.echo(f"Interrupted. The results of any completed workloads are in {output}.", err=True)
+        sys.exit(_EXIT_INTERRUPTED)
+
+    click.echo(format_report(Results.load(output), METRICS, earlier))
+    session.log(f"Saved the results to {output}")
+    failed = [workload.name for workload in workloads if workload.name in results.failures]
+    if failed:
+        raise click.ClickException(
+            f"Some workloads failed. To retry them, run: {' '.join(failed)} --update -o {output}"
+        )
+
+
+@main.command()
+@click.argument("file", type=_RESULTS_FILE)
+@_baseline_option
+@click.option("--chart", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart to this PNG file.")
+def report(file: Path, baseline: Path | None, chart: Path | None) -> None:
+    """Print the results in FILE as a Markdown table."""
+    results = Results.load(file)
+    click.echo(format_report(results, METRICS, Results.load(baseline) if baseline else None))
+    if chart is not None:
+        from benchmarks.chart import draw_chart  # Importing Matplotlib is slow.
+
+        try:
+            draw_chart(results, METRICS, chart)
+        except ValueError as error:
+            raise click.ClickException(str(error)) from None
+
+
+def _select(patterns: Sequence[str]) -> list[Workload]:
+    names = [workload.name for workload in WORKLOADS]
+    selected = set() if patterns else set(names)
+    for pattern in patterns:
+        matches = fnmatch.filter(names, pattern)
+        if not matches:
+            raise click.UsageError(f"No workload matches {pattern!r}. The workloads are: {', '.join(names)}.")
+        selected.update(matches)
+    return [workload for workload in WORKLOADS if workload.name in selected]
+
+
+def _run_workload(session: Session, workload: Workload, results: Results) -> None:
+    """Runs one workload and replaces its entries in the results. A failure is logged and recorded."""
+    for metric in workload.metrics:
+        results.figures.pop(metric.key, None)
+    results.failures.pop(workload.name, None)
+    started = time.monotonic()
+    try:
+        figures = workload.run(session)
+    except Exception as error:
+        traceback.print_exc()
+        session.log(f"Workload {workload.name} failed")
+        results.failures[workload.name] = type(error).__name__
+    else:
+        for metric, figure in figures.items():
+            results.figures[metric.key] = figure
+            session.log(f"  {metric.title}: {format_number(figure.median)} {metric.unit}")
+    session.stop_workers()
+    results.seconds[workload.name] = round(time.monotonic() - started)
+    results.environment |= session.environment
+
+
+def _interrupt(number: int, frame: FrameType | None) -> None:
+    """Raises `KeyboardInterrupt` once, so that a second Ctrl-C cannot abort the cleanup."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
+if __name__ == "__main__":
+    main(prog_name="python -m benchmarks")

@@ -1,43 +1,32 @@
-"""The workloads, by name. Each is a module with `TITLE` and `run(bench) -> Outcome`; others here are their parts.
+"""All workloads, in the order in which they run.
 
-Every figure comes from the run itself.
+Workloads that use the same number of brokers are adjacent, because they share their clusters and the JVM warm-up.
 """
 
-from __future__ import annotations
+from benchmarks.workloads import batches, calls, connections, failover, idle, latency, ray_data, ray_queue, records
+from benchmarks.workloads.base import Workload
 
-from collections.abc import Callable
+WORKLOADS: list[Workload] = [
+    calls.WORKLOAD,
+    # One broker
+    idle.WORKLOAD,
+    records.PRODUCE,
+    records.CONSUME,
+    batches.PRODUCE_RF1,
+    batches.PRODUCE_FSYNC,
+    batches.CONSUME,
+    batches.CPU,
+    latency.RF1_1K,
+    latency.RF1_10K,
+    latency.FSYNC,
+    ray_data.WORKLOAD,
+    ray_queue.WORKLOAD,
+    connections.WORKLOAD,
+    # Three brokers
+    batches.PRODUCE_RF3,
+    latency.RF3,
+    latency.RF3_12_PARTITIONS,
+    failover.WORKLOAD,
+]
 
-from benchmarks.harness.bench import Bench
-from benchmarks.harness.figures import Outcome
-from benchmarks.workloads import (
-    ceilings,
-    w1_produce,
-    w2_consume,
-    w3_both,
-    w4_latency,
-    w5_fsync,
-    w6_replicated,
-    w7_drain,
-    w8_fanout,
-    w9_columns,
-    w10_scale,
-    w11_groups,
-)
-
-_MODULES = {
-    "ceilings": ceilings,
-    "w1": w1_produce,
-    "w2": w2_consume,
-    "w3": w3_both,
-    "w4": w4_latency,
-    "w5": w5_fsync,
-    "w6": w6_replicated,
-    "w7": w7_drain,
-    "w8": w8_fanout,
-    "w9": w9_columns,
-    "w10": w10_scale,
-    "w11": w11_groups,
-}
-
-WORKLOADS: dict[str, Callable[[Bench], Outcome]] = {name: module.run for name, module in _MODULES.items()}
-TITLES: dict[str, str] = {name: module.TITLE for name, module in _MODULES.items()}
+METRICS = [metric for workload in WORKLOADS for metric in workload.metrics]

@@ -216,11 +216,6 @@ def _is_stream(path: Path) -> bool:
     return path.exists() and not path.is_file()
 
 
-def client_keywords(connection: Connection) -> dict[str, Any]:
-    """Return the connection settings as keyword arguments for a client."""
-    return {name.replace(".", "_"): value for name, value in connection.settings().items()}
-
-
 def _table_schema(client: ClusterClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
     import pyarrow as pa

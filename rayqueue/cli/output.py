@@ -82,9 +82,6 @@ def info(text: str) -> None:
     click.echo(text, err=True)
 
 
-say = info
-
-
 def error(text: str) -> None:
     """Print an error as a single line on standard error."""
     click.secho("Error: " + " ".join(text.split()), fg="red", err=True)

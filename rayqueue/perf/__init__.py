@@ -1,5 +1,5 @@
-"""Load generators of rayqueue: what `rayqueue perf` runs, and what the benchmarks hold against the peers.
+"""The load generator that `rayqueue perf` and the benchmarks share.
 
-Each class is constructed with `client`, the settings of a connection, and tunings as keyword arguments; its run methods
-return plain values. `progress(records, bytes)` is called with what came since its last call.
+The functions in `throughput` and `latency` generate load through the `Writer` and `Reader` interfaces in `clients`.
+The benchmarks implement the same interfaces for Kafka, so both systems run the same code.
 """

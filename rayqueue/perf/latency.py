@@ -1,120 +1,87 @@
-"""Latency end to end, open loop: each record carries the moment at which it should have been sent.
+"""An open-loop load for measuring latency.
 
-A sender that falls behind makes the figure worse, not better (no coordinated omission). Moments are those of
-CLOCK_MONOTONIC, which all processes of a machine share.
+The sender follows a fixed schedule, and each record carries its scheduled send time. A stall therefore counts against
+every record that it delays, which avoids coordinated omission. Times come from the monotonic clock, so the sender and
+the receiver must run on the same machine.
 """
 
 from __future__ import annotations
 
 import ctypes
+import random
 import sys
 import time
 from array import array
-from typing import Any
+from collections.abc import Sequence
 
-from rayqueue.consumer import Consumer
-from rayqueue.perf.load import Load
-from rayqueue.perf.payload import Progress, random_values
-from rayqueue.producer import Producer
+import numpy as np
 
-STAMP = 8
-SILENCE_MAX_S = 30.0
-PR_SET_TIMERSLACK = 29
-NS_PER_S = 1_000_000_000
+from rayqueue.perf.clients import Reader, Writer
+from rayqueue.perf.throughput import READ_TIMEOUT_S, Progress, Transfer
+
+_TIME_BYTES = 8
+MIN_VALUE_SIZE = 2 * _TIME_BYTES
+_DISTINCT_RECORDS = 1000
+_PR_SET_TIMERSLACK = 29
 
 
-def wake_on_time() -> None:
-    """Lets this thread's sleeps end when they should: Linux adds 50 us of slack by default (prctl(2))."""
+def use_precise_timers() -> None:
+    """Removes the 50 µs that Linux adds to the sleeps of this thread and of the threads that it starts later."""
     if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_TIMERSLACK, 1, 0, 0, 0)
+        ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)
 
 
-class Sender(Load[Producer]):
-    """Sends at a fixed rate, whatever happens.
-
-    Args:
-        client: the connection's settings.
-        topic: gets one record at once, which connects and bears no moment.
-        tuning: settings of the producer.
-    """
-
-    def __init__(self, client: dict[str, Any], topic: str, **tuning: Any) -> None:
-        super().__init__(Producer(**{**client, **tuning}))
-        self._topic = topic
-        self.client.produce(topic, bytes(STAMP)).result(SILENCE_MAX_S)
-
-    def run(
-        self, begin_ns: int, count: int, rate: float, value_bytes: int, progress: Progress | None = None
-    ) -> dict[str, float]:
-        """Sends `count` records of `value_bytes` (8 or more) each, the first at `begin_ns`, and waits for their acks.
-
-        Returns:
-            late_ms: the worst lateness of a send.
-
-        Raises:
-            RayQueueError: a record was not written.
-        """
-        wake_on_time()
-        padding = random_values(1, value_bytes - STAMP)[0]
-        produce, topic = self.client.produce, self._topic
-        futures = []
-        late = 0
-        for number in range(count):
-            intended = begin_ns + int(number * NS_PER_S / rate)
-            wait = intended - time.monotonic_ns()
-            if wait > 0:
-                time.sleep(wait / NS_PER_S)
-            late = max(late, time.monotonic_ns() - intended)
-            futures.append(produce(topic, intended.to_bytes(STAMP, "little") + padding))
-            if progress is not None:
-                progress(1, value_bytes)
-        self.client.flush()
-        for future in futures:
-            future.result(SILENCE_MAX_S)
-        return {"late_ms": late / 1e6}
-
-
-class Receiver(Load[Consumer]):
-    """Polls record by record and takes the time.
+def send_at_rate(writer: Writer, records: int, rate: float, size: int, progress: Progress | None = None) -> Transfer:
+    """Sends keyed records at a fixed rate and waits for all acknowledgements.
 
     Args:
-        client: the connection's settings.
-        topic: one that a `Sender` writes, and nobody else.
-        tuning: settings of the consumer.
+        writer: The producer.
+        records: Number of records to send.
+        rate: Records per second.
+        size: Mean size of a value in bytes, at least `MIN_VALUE_SIZE`. Sizes vary by up to 50% in either direction.
+        progress: Called after every record.
     """
+    generator = random.Random(0)
+    distinct = min(records, _DISTINCT_RECORDS)
+    sizes = [size + generator.randint(-(size // 2), size // 2) for _ in range(distinct)]
+    paddings = [generator.randbytes(value_size - _TIME_BYTES) for value_size in sizes]
+    keys = [b"key-%d" % index for index in range(distinct)]
 
-    def __init__(self, client: dict[str, Any], topic: str, **tuning: Any) -> None:
-        super().__init__(Consumer(topic, **{"auto_offset_reset": "earliest", **client, **tuning}))
+    total_size = 0
+    started_ns = time.monotonic_ns()
+    for number in range(records):
+        due_ns = started_ns + int(number * 1e9 / rate)
+        index = number % distinct
+        value = due_ns.to_bytes(_TIME_BYTES, "little") + paddings[index]
+        wait_ns = due_ns - time.monotonic_ns()
+        if wait_ns > 0:
+            time.sleep(wait_ns / 1e9)
+        writer.send(value, keys[index], due_ns)
+        total_size += len(value)
+        if progress is not None:
+            progress(number + 1)
+    writer.flush()
+    return Transfer(records, total_size, (time.monotonic_ns() - started_ns) / 1e9)
 
-    def warm(self) -> None:
-        """Opens the stream; what comes until it is open is not received later."""
-        self.client.poll(0.2)
 
-    def latencies(self, begin_ns: int, count: int, skip_ns: int = 0) -> array[int]:
-        """Receives the records that should have been sent at `begin_ns` or later until there are `count`.
+def receive_latencies(reader: Reader, records: int, timeout: float = READ_TIMEOUT_S) -> Sequence[int]:
+    """Receives records from `send_at_rate` and returns their latencies in nanoseconds, in order of arrival.
 
-        Args:
-            skip_ns: records of so long from the beginning are received, but not among the latencies.
+    Raises:
+        TimeoutError: No record arrived for `timeout` seconds.
+    """
+    latencies = array("q")
+    while len(latencies) < records:
+        value = reader.read(timeout)
+        now_ns = time.monotonic_ns()
+        if value is None:
+            raise TimeoutError(f"Received {len(latencies)} of {records} records, then nothing for {timeout:g} s.")
+        latencies.append(now_ns - int.from_bytes(value[:_TIME_BYTES], "little"))
+    return latencies
 
-        Returns:
-            ns from the moment a record should have been sent to the one at which `poll` had returned it.
 
-        Raises:
-            TimeoutError: nothing came for too long.
-        """
-        wake_on_time()
-        seen = 0
-        found = array("q")
-        poll, clock = self.client.poll, time.monotonic_ns
-        while seen < count:
-            message = poll(SILENCE_MAX_S)
-            now = clock()
-            if message is None:
-                raise TimeoutError(f"{seen} of {count} records, then nothing for {SILENCE_MAX_S:g} s")
-            intended = int.from_bytes(message.value[:STAMP], "little")
-            if intended < begin_ns:
-                continue  # a sender's first record, or one of a round before
-            seen += 1
-            if intended >= begin_ns + skip_ns:
-                found.append(now - intended)
-        return found
+def percentiles_ms(latencies_ns: Sequence[int]) -> dict[str, float]:
+    """Returns `p50`, `p95`, `p99`, `p99.9` and `max` of the latencies, in milliseconds."""
+    ranks = {"p50": 50, "p95": 95, "p99": 99, "p99.9": 99.9, "max": 100}
+    values = np.percentile(latencies_ns, list(ranks.values()))
+    return {name: float(value) / 1e6 for name, value in zip(ranks, values, strict=True)}

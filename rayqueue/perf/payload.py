@@ -1,65 +1,54 @@
-"""Payloads of random bytes, and readers that touch every byte of them."""
+"""Random payloads, and checksums that read every byte of a payload."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
-from typing import TypeAlias
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-# Told of records and bytes since its last call.
-Progress: TypeAlias = Callable[[int, int], None]
-
-WORD = 4
-SUM_BELOW = 1 << 53  # a sum is exact as a double too, so JSON carries it
+_WORD_BYTES = 4
 
 
-def random_values(rows: int, value_bytes: int, seed: int = 0) -> list[bytes]:
-    """Values of random bytes, all of one length."""
-    data = np.random.default_rng(seed).bytes(rows * value_bytes)
-    return [data[row * value_bytes : (row + 1) * value_bytes] for row in range(rows)]
+def random_values(count: int, size: int) -> list[bytes]:
+    """Returns `count` incompressible values of `size` bytes each. Equal arguments give equal values."""
+    data = np.random.default_rng(0).bytes(count * size)
+    return [data[index * size : (index + 1) * size] for index in range(count)]
 
 
-@lru_cache(maxsize=4)  # made in the round of warming, not while CPU is counted
-def values_table(rows: int, value_bytes: int, seed: int = 0) -> pa.Table:
-    """One binary column `value` in one chunk, of random bytes."""
-    return pa.table({"value": pa.array(random_values(rows, value_bytes, seed), pa.binary())})
+def random_table(count: int, size: int) -> pa.Table:
+    """Returns `random_values(count, size)` as a table with one binary column named `value`."""
+    return pa.table({"value": pa.array(random_values(count, size), pa.binary())})
 
 
-def touch(values: pa.ChunkedArray | pa.Array) -> int:
-    """Reads every byte of the values of a binary column and returns their sum.
+def checksum_values(values: Sequence[bytes]) -> tuple[int, int]:
+    """Reads every byte of the values and returns their total size in bytes and their checksum.
 
-    They are summed as 4-byte words (and a tail of bytes a chunk): the sum of values whose lengths are multiples of 4
-    does not depend on how they are cut into chunks.
+    The checksum is the sum of all 4-byte words. If every value's size is a multiple of four, the checksums of several
+    batches therefore add up to the same total however the values are split into batches.
     """
-    return sum(map(_sum, _data(values)))
+    data = pa.py_buffer(b"".join(values))
+    return data.size, _sum_words(data)
 
 
-def touch_all(values: Sequence[bytes]) -> int:
-    """The same sum for values that are Python's bytes."""
-    return _sum(pa.py_buffer(b"".join(values)))
+def checksum_column(column: pa.ChunkedArray) -> tuple[int, int]:
+    """Returns the same as `checksum_values` for a binary Arrow column, without copying it."""
+    buffers = list(_value_buffers(column))
+    return sum(data.size for data in buffers), sum(map(_sum_words, buffers))
 
 
-def value_bytes(values: pa.ChunkedArray | pa.Array) -> int:
-    """Bytes of the values of a binary column."""
-    return sum(data.size for data in _data(values))
-
-
-def _data(values: pa.ChunkedArray | pa.Array) -> Iterator[pa.Buffer]:
-    """The bytes of each chunk's values."""
-    for chunk in values.chunks if isinstance(values, pa.ChunkedArray) else [values]:
-        _, offsets, data = chunk.buffers()
+def _value_buffers(column: pa.ChunkedArray) -> Iterator[pa.Buffer]:
+    for chunk in column.chunks:
+        _, offset_buffer, data = chunk.buffers()
         if data is not None and len(chunk):
-            ends = np.frombuffer(offsets, dtype=np.int32)
-            start, end = int(ends[chunk.offset]), int(ends[chunk.offset + len(chunk)])
+            offsets = np.frombuffer(offset_buffer, dtype=np.int32)
+            start, end = int(offsets[chunk.offset]), int(offsets[chunk.offset + len(chunk)])
             yield data.slice(start, end - start)
 
 
-def _sum(data: pa.Buffer) -> int:
-    words, tail = divmod(data.size, WORD)
-    # Arrow's own sum is faster than numpy, which widens the words first.
-    total: int = pc.sum(pa.Array.from_buffers(pa.uint32(), words, [None, data]), min_count=0).as_py()
-    return total + (sum(data.slice(words * WORD).to_pybytes()) if tail else 0)
+def _sum_words(data: pa.Buffer) -> int:
+    count = data.size // _WORD_BYTES
+    # Arrow's sum is faster than NumPy's, which widens the words first.
+    total: int = pc.sum(pa.Array.from_buffers(pa.uint32(), count, [None, data]), min_count=0).as_py()
+    return total + sum(data.slice(count * _WORD_BYTES).to_pybytes())

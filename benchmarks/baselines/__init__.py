@@ -1,1 +1,0 @@
-"""What rayqueue is held against in the same run: a bare Flight stream into a file, and what the machine can do."""

@@ -1,0 +1,123 @@
+"""Draws the chart of rayqueue against Kafka."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from matplotlib.figure import Figure as Canvas
+from matplotlib.patches import Patch
+
+from benchmarks.metrics import Figure, Metric
+from benchmarks.report import format_number
+from benchmarks.results import Results
+
+_WIN, _LOSS, _TEXT, _MUTED = "#1f6fb2", "#d9730d", "#1f2328", "#59636e"
+_TIMES = "\N{MULTIPLICATION SIGN}"
+
+
+@dataclass(frozen=True)
+class _Bar:
+    """One metric. `advantages` has one value per round, and a value above 1 means that rayqueue did better."""
+
+    label: str
+    advantages: list[float]
+    ours: str
+    theirs: str
+
+    @property
+    def advantage(self) -> float:
+        return statistics.median(self.advantages)
+
+
+def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
+    """Draws one bar for each charted metric, from rayqueue's largest win to its largest loss.
+
+    Raises:
+        ValueError: The results contain no comparison with Kafka.
+    """
+    figures = {metric: results.figures.get(metric.key) for metric in metrics if metric.chart_label}
+    bars = [_bar(metric, figure) for metric, figure in figures.items() if figure is not None and figure.ratios]
+    if not bars:
+        raise ValueError("The results contain no comparison with Kafka, so there is nothing to draw.")
+    bars.sort(key=lambda bar: bar.advantage, reverse=True)
+
+    # The image is 8 inches wide, so a font size of 10 points is 14 pixels high at a display width of 800 pixels.
+    top, bottom = 1.05, 0.4
+    height = top + bottom + 0.29 * len(bars)
+    canvas = Canvas(figsize=(8, height), dpi=200, facecolor="white")
+    axes = canvas.add_axes((0.385, bottom / height, 0.385, 1 - (top + bottom) / height))
+    axes.set_axis_off()
+    axes.set_ylim(len(bars) - 0.5, -0.5)
+    axes.axvline(0, color=_TEXT, linewidth=0.8)
+
+    # Positions are logarithmic, so that twice as good and twice as bad have the same length.
+    extents = [0.0, *(math.log2(advantage) for bar in bars for advantage in bar.advantages)]
+    margin = 0.22 * max(1.0, max(extents) - min(extents))
+    axes.set_xlim(min(extents) - margin, max(extents) + margin)
+
+    def write(x: float, row: float, text: str, **style: object) -> None:
+        """Writes text in a row, at a fraction of the image's width."""
+        position = (x - 0.385) / 0.385
+        axes.text(position, row, text, transform=axes.get_yaxis_transform(), va="center", fontsize=9.5, **style)
+
+    write(0.895, -1.1, "rayqueue", ha="right", color=_TEXT, weight="bold")
+    write(0.985, -1.1, "Kafka", ha="right", color=_TEXT, weight="bold")
+    for row, bar in enumerate(bars):
+        wins = bar.advantage >= 1
+        low, high = math.log2(min(bar.advantages)), math.log2(max(bar.advantages))
+        axes.barh(row, math.log2(bar.advantage), height=0.66, color=_WIN if wins else _LOSS)
+        axes.plot([low, high], [row, row], color=_TEXT, linewidth=0.8)
+        axes.annotate(
+            f"{max(bar.advantage, 1 / bar.advantage):.1f}{_TIMES}",
+            (high if wins else low, row),
+            xytext=(4 if wins else -4, 0),
+            textcoords="offset points",
+            ha="left" if wins else "right",
+            va="center",
+            fontsize=9.5,
+            weight="bold",
+            color=_WIN if wins else _LOSS,
+        )
+        write(0.02, row, bar.label, color=_TEXT)
+        write(0.895, row, bar.ours, ha="right", color=_MUTED)
+        write(0.985, row, bar.theirs, ha="right", color=_MUTED)
+
+    environment = results.environment
+    title = f"rayqueue {environment['versions']['rayqueue']} compared with Kafka {environment['kafka']}"
+    canvas.text(0.02, 1 - 0.33 / height, title, fontsize=13, weight="bold", color=_TEXT)
+    canvas.legend(
+        handles=[Patch(color=_LOSS, label="Kafka is better"), Patch(color=_WIN, label="rayqueue is better")],
+        loc="upper left",
+        bbox_to_anchor=(0.008, 1 - 0.42 / height),
+        ncols=2,
+        frameon=False,
+        fontsize=9.5,
+    )
+    machines = environment.get("machines", 1)
+    setup = f"one machine with {environment['cores']} cores" if machines == 1 else f"{machines} machines"
+    footnote = (
+        f"Median of {environment['rounds']} rounds on {setup}. Lines show the range. Log scale. "
+        "RF is the replication factor."
+    )
+    canvas.text(0.02, 0.13 / height, footnote, fontsize=8.5, color=_MUTED)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    canvas.savefig(path)
+
+
+def _bar(metric: Metric, figure: Figure) -> _Bar:
+    advantages = [ratio if metric.higher_is_better else 1 / ratio for ratio in figure.ratios]
+    ours, theirs = figure.median, statistics.median(figure.peer_values)
+    return _Bar(str(metric.chart_label), advantages, _quantity(ours, metric.unit), _quantity(theirs, metric.unit))
+
+
+def _quantity(value: float, unit: str) -> str:
+    """Formats a figure in a unit that keeps it short."""
+    if unit == "records/s":
+        return f"{value / 1e6:.2f} M/s"
+    if unit == "MB/s":
+        return f"{value / 1e3:.2f} GB/s"
+    return f"{format_number(value)} {unit}"

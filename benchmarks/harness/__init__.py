@@ -1,1 +1,0 @@
-"""What every workload shares: processes that make load, accounting from /proc, figures, tables and JSON."""

@@ -1,0 +1,88 @@
+"""Operations on the local machine: resource accounting, page cache control and signals.
+
+`nodes.Node.run` calls these functions on any node of the Ray cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+_CPUCLOCK_SCHED = 2
+_BLOCK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """The resources that a set of processes occupies.
+
+    Attributes:
+        pss: Proportional set size in bytes. A shared page is divided among the processes that map it.
+        uss: Unique set size in bytes. Shared pages are left out.
+        threads: Number of threads.
+    """
+
+    pss: int
+    uss: int
+    threads: int
+
+
+def footprint(pids: Iterable[int]) -> Footprint:
+    processes = [psutil.Process(pid) for pid in pids]
+    memory = [process.memory_full_info() for process in processes]
+    threads = sum(process.num_threads() for process in processes)
+    return Footprint(sum(info.pss for info in memory), sum(info.uss for info in memory), threads)
+
+
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """Returns the CPU time that the processes have used since they started.
+
+    This reads each process's CPU clock, as clock_getcpuclockid(3) does, because /proc counts in steps of 10 ms.
+    """
+    return sum(time.clock_gettime((~pid << 3) | _CPUCLOCK_SCHED) for pid in pids)
+
+
+def ray_daemon_pids() -> list[int]:
+    """Returns Ray's own processes on this machine, such as the raylet and the GCS. The caller must be a Ray worker."""
+    raylet = next(parent for parent in psutil.Process().parents() if parent.name() == "raylet")
+    session = next(word.partition("=")[2] for word in raylet.cmdline() if word.startswith("--session-name="))
+    # A daemon has the session name among its arguments. A worker has it only until it replaces them with a title.
+    commands = {process.pid: " ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])}
+    return [pid for pid, command in commands.items() if session in command and "_worker.py" not in command]
+
+
+def network_bytes_sent() -> int:
+    """Returns the bytes that this machine has sent on all interfaces, including loopback."""
+    return psutil.net_io_counters().bytes_sent
+
+
+def prepare_page_cache(directory: Path, size: int) -> None:
+    """Writes pending data to disk, then writes and deletes a file of `size` bytes.
+
+    On a virtual machine, a write to memory that the guest has not used recently can be 30 times slower than a write to
+    pages that were just freed. Without this step, the state of the page cache would decide the result of a round.
+    """
+    os.sync()
+    path = directory / f"page-cache-{os.getpid()}"
+    block = os.urandom(_BLOCK_BYTES)
+    with path.open("wb", buffering=0) as file:
+        for _ in range(0, size, _BLOCK_BYTES):
+            file.write(block)
+    path.unlink()
+
+
+def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):  # A process that has exited needs no signal.
+            os.kill(pid, number)
+
+
+def find_files(directory: Path, pattern: str) -> list[Path]:
+    return list(directory.glob(pattern))

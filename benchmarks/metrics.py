@@ -1,0 +1,69 @@
+"""Metrics, their targets, and the figures that a run measures for them."""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True)
+class Metric:
+    """One row of the report.
+
+    Attributes:
+        key: A stable identifier, used in results files.
+        title: The description in the report.
+        unit: The unit of the measured values.
+        higher_is_better: Whether a target is a lower bound. Otherwise it is an upper bound.
+        target: The target for rayqueue's value, in `unit`.
+        target_ratio: The target for rayqueue's value divided by the peer's value.
+        chart_label: The label in the chart. The chart leaves out metrics without one.
+    """
+
+    key: str
+    title: str
+    unit: str
+    higher_is_better: bool = False
+    target: float | None = None
+    target_ratio: float | None = None
+    chart_label: str | None = None
+
+    def is_met(self, figure: Figure) -> bool | None:
+        """Returns whether the median meets the target, or None if there is no target or the required peer is absent."""
+        if self.target is not None:
+            value, bound = figure.median, self.target
+        elif self.target_ratio is not None and figure.ratios:
+            value, bound = statistics.median(figure.ratios), self.target_ratio
+        else:
+            return None
+        return value >= bound if self.higher_is_better else value <= bound
+
+
+@dataclass(frozen=True)
+class Figure:
+    """The values that were measured for one metric.
+
+    Attributes:
+        values: rayqueue's value in each round.
+        peer: The name of the system that rayqueue is compared with, if any.
+        peer_values: The peer's value in each round.
+        settings: By system, the client settings that gave the best result.
+    """
+
+    values: list[float]
+    peer: str | None = None
+    peer_values: list[float] = field(default_factory=list)
+    settings: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def median(self) -> float:
+        return statistics.median(self.values)
+
+    @property
+    def ratios(self) -> list[float]:
+        """rayqueue's value divided by the peer's, for each round. A single peer value applies to all rounds."""
+        if not self.peer_values:
+            return []
+        if len(self.peer_values) == 1:
+            return [value / self.peer_values[0] for value in self.values]
+        return [ours / theirs for ours, theirs in zip(self.values, self.peer_values, strict=True)]

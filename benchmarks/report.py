@@ -1,0 +1,109 @@
+"""Formats results as a Markdown table."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+
+from benchmarks.metrics import Figure, Metric
+from benchmarks.results import Results
+from benchmarks.systems.base import KAFKA
+
+
+def format_report(results: Results, metrics: Sequence[Metric], baseline: Results | None = None) -> str:
+    """Returns a description of the run, a table with a row for each measured metric, and a summary.
+
+    Args:
+        results: The run to report.
+        metrics: The metrics to include, if the run measured them.
+        baseline: An earlier run, which adds a column.
+    """
+    header = ["Workload", "rayqueue", "Peer", "Ratio", "Spread", "Target", "Met"]
+    rows = [header + ["Baseline"] * bool(baseline), [":--", "--:", "--:", "--:", "--:", "--:", ":-:"]]
+    rows[1] += ["--:"] * bool(baseline)
+    verdicts = []
+    for metric in metrics:
+        figure = results.figures.get(metric.key)
+        if figure is None:
+            continue
+        verdicts.append(metric.is_met(figure))
+        row = _row(metric, figure)
+        if baseline is not None:
+            row.append(_baseline_cell(metric, figure, baseline.figures.get(metric.key)))
+        rows.append(row)
+
+    summary = [
+        f"{verdicts.count(True)} of {len(verdicts) - verdicts.count(None)} targets are met.",
+        "Figures are medians over the rounds. The peer is Kafka unless another one is named.",
+        "The ratio is rayqueue's figure divided by the peer's in the same round.",
+        "The spread is the range of the ratio, or of rayqueue's figure if the target is not a ratio.",
+    ]
+    summary += [f"**Workload `{name}` failed with {error}.**" for name, error in results.failures.items()]
+    table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    return f"{describe_run(results)}\n\n{table}\n\n{' '.join(summary)}"
+
+
+def describe_run(results: Results) -> str:
+    environment = results.environment
+    versions = dict(environment["versions"])
+    if "kafka" in environment:
+        versions |= {"Kafka": environment["kafka"], "Java": environment["java"]}
+    machines = environment.get("machines", 1)
+    sentences = [
+        f"Measured on {'one machine' if machines == 1 else f'{machines} machines, driven from one'}",
+        f"with {environment['cores']} cores ({environment['cpu']}), {environment['memory_gib']} GiB of memory",
+        f"and {environment['os']}, in {environment['rounds']} round(s).",
+        f"Versions: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
+    ]
+    if "kafka" not in environment:
+        sentences.append("Kafka was not part of this run.")
+    if environment["quick"]:
+        sentences.append("**This was a quick run. Its figures are not meaningful.**")
+    return " ".join(sentences)
+
+
+def format_number(value: float) -> str:
+    """Formats a number with three significant digits and without an exponent."""
+    rounded = float(f"{value:.3g}")
+    if abs(rounded) >= 100:
+        return f"{rounded:,.0f}"
+    return f"{rounded:#.3g}" if abs(rounded) >= 0.1 else f"{rounded:.3f}"
+
+
+def _row(metric: Metric, figure: Figure) -> list[str]:
+    peer = ratio = ""
+    if figure.ratios:
+        peer = format_number(statistics.median(figure.peer_values))
+        if figure.peer != KAFKA:
+            peer += f" ({figure.peer})"
+        ratio = format_number(statistics.median(figure.ratios))
+    spread = figure.ratios if figure.ratios and metric.target is None else figure.values
+    return [
+        metric.title,
+        f"{format_number(figure.median)} {metric.unit}",
+        peer,
+        ratio,
+        f"{format_number(min(spread))} to {format_number(max(spread))}",
+        _target_cell(metric),
+        {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)],
+    ]
+
+
+def _target_cell(metric: Metric) -> str:
+    bound = "≥" if metric.higher_is_better else "≤"
+    if metric.target is not None:
+        return f"{bound} {metric.target:g} {metric.unit}"
+    return "" if metric.target_ratio is None else f"ratio {bound} {metric.target_ratio:g}"
+
+
+def _baseline_cell(metric: Metric, figure: Figure, earlier: Figure | None) -> str:
+    """Compares ratios where both runs have them, because absolute figures do not carry over between machines."""
+    if earlier is None:
+        return ""
+    if figure.ratios and earlier.ratios and metric.target is None:
+        now, then = statistics.median(figure.ratios), statistics.median(earlier.ratios)
+        text = f"ratio {format_number(then)}"
+    else:
+        now, then = figure.median, earlier.median
+        text = f"{format_number(then)} {metric.unit}"
+    return f"{text} (now {now / then - 1:+.0%})" if then > 0 else text

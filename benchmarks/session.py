@@ -1,0 +1,230 @@
+"""The services that a run provides to its workloads: clusters, load processes and alternating rounds."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import signal
+import statistics
+import sys
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
+
+from benchmarks import host
+from benchmarks.metrics import Figure, Metric
+from benchmarks.nodes import Node, Worker, one_per_machine, ray_nodes
+from benchmarks.systems import kafka_install
+from benchmarks.systems.base import KAFKA, RAYQUEUE, Settings, System
+from benchmarks.systems.kafka_cluster import start_kafka
+from benchmarks.systems.kafka_warm_up import warm_up
+from benchmarks.systems.rayqueue_cluster import start_rayqueue
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+Tunings: TypeAlias = Mapping[str, Sequence[Settings]]
+"""By system name, the alternative client settings to try."""
+
+# The JVM warm-up in seconds, by number of brokers. Three JVMs on two cores need more than 200 s.
+JVM_WARM_UP_S = {1: 60.0, 3: 210.0}
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of a run. `python -m benchmarks run --help` describes them."""
+
+    address: str | None
+    rounds: int
+    quick: bool
+    kafka: bool
+    data_dir: Path
+    cache_dir: Path
+
+
+class Session:
+    """One run of the benchmarks. It starts Ray and the clusters on first use, and stops them when it is closed.
+
+    Attributes:
+        environment: What the session has learned about its nodes and peers, for the results file.
+    """
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+        self.environment: dict[str, Any] = {}
+        self._started = time.monotonic()
+        self._systems: dict[int, list[System]] = {}
+        self._workers: dict[tuple[str, int], Worker] = {}
+        self._ray_stack = contextlib.ExitStack()
+        self._cluster_stack = contextlib.ExitStack()
+
+    def close(self) -> None:
+        with self._ray_stack, self._cluster_stack:
+            self.stop_workers()
+
+    def log(self, message: str) -> None:
+        """Prints a progress message with the elapsed time."""
+        minutes, seconds = divmod(int(time.monotonic() - self._started), 60)
+        print(f"[{minutes:2}:{seconds:02}] {message}", file=sys.stderr, flush=True)
+
+    def scaled(self, amount: float) -> float:
+        """Returns a size or a duration unchanged, or a twentieth of it in a quick run."""
+        return amount / 20 if self.options.quick else amount
+
+    # Nodes and load processes
+
+    @functools.cached_property
+    def nodes(self) -> list[Node]:
+        self.log("Connecting to Ray" if self.options.address else "Starting Ray")
+        directory = self.options.data_dir / f"rayqueue-benchmarks-{uuid.uuid4().hex[:8]}"
+        nodes = self._ray_stack.enter_context(ray_nodes(self.options.address, directory))
+        signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGINT))  # Replaces the handler that Ray has installed.
+        self.environment["machines"] = len(one_per_machine(nodes))
+        return nodes
+
+    def node_apart_from(self, node: Node) -> Node:
+        """Returns a node on another machine, or the same node if there is only one machine."""
+        return next((other for other in self.nodes if other.address != node.address), node)
+
+    def worker(self, node: Node, index: int = 0) -> Worker:
+        """Returns a process for generating load on the node. Each index is a separate process."""
+        if (node.id, index) not in self._workers:
+            self._workers[node.id, index] = Worker(node.id)
+        return self._workers[node.id, index]
+
+    def stop_workers(self) -> None:
+        """Stops the load processes, so that the next workload inherits none of their state."""
+        while self._workers:
+            self._workers.popitem()[1].stop()
+
+    def prepare_page_cache(self, size: int, replicas: int = 1) -> None:
+        """Prepares every machine for a round that writes `size` bytes to each replica."""
+        machines = one_per_machine(self.nodes)
+        replicas_per_machine = -(-replicas // len(machines))
+        # A record takes up to 25% more space in the log than its value.
+        file_size = int(size * 1.25) * replicas_per_machine
+        for node in machines:
+            node.run(host.prepare_page_cache, node.directory, file_size)
+
+    def network_bytes_sent(self) -> int:
+        return sum(node.run(host.network_bytes_sent) for node in one_per_machine(self.nodes))
+
+    # Clusters
+
+    def systems(self, brokers: int) -> list[System]:
+        """Returns rayqueue and, if it is available, a warm Kafka. Each has the given number of brokers."""
+        self.rayqueue(brokers)
+        systems = self._systems[brokers]
+        if len(systems) == 1 and self._kafka_is_available:
+            self.log(f"Starting Kafka with {brokers} broker(s)")
+            with contextlib.ExitStack() as stack:
+                kafka = stack.enter_context(start_kafka(self.nodes, brokers, self.options.cache_dir))
+                seconds = self.scaled(JVM_WARM_UP_S[brokers])
+                warm_up(kafka, self.worker(self.nodes[0]), seconds, self.log)
+                self._cluster_stack.push(stack.pop_all())
+            systems.append(kafka)
+        return systems
+
+    def rayqueue(self, brokers: int) -> System:
+        """Returns rayqueue with the given number of brokers. Clusters of any other size are stopped first."""
+        if brokers not in self._systems:
+            self.stop_clusters()
+            nodes = self.nodes
+            self.log(f"Starting rayqueue with {brokers} broker(s)")
+            self._systems[brokers] = [self._cluster_stack.enter_context(start_rayqueue(nodes, brokers))]
+        return self._systems[brokers][0]
+
+    def stop_clusters(self) -> None:
+        self._systems.clear()
+        self._cluster_stack.close()
+
+    @functools.cached_property
+    def _kafka_is_available(self) -> bool:
+        """Installs Kafka on every machine, unless it is disabled or a machine lacks Java or Maven."""
+        if not self.options.kafka:
+            return False
+        cache_dir = self.options.cache_dir
+        for node in one_per_machine(self.nodes):
+            problem = node.run(kafka_install.missing_requirement, cache_dir)
+            if problem is not None:
+                self.log(f"Measuring without Kafka. {problem}")
+                return False
+            if not node.run(kafka_install.is_installed, cache_dir):
+                self.log(f"Downloading Kafka {kafka_install.VERSION} from Maven Central to {cache_dir}")
+                node.run(kafka_install.install, cache_dir, timeout=900)
+        self.environment["kafka"] = kafka_install.VERSION
+        self.environment["java"] = self.nodes[0].run(kafka_install.java_version)
+        return True
+
+    # Rounds
+
+    def alternate(self, turns: Mapping[K, Callable[[], T]]) -> dict[K, list[T]]:
+        """Calls every function once per round and returns the results of all rounds except the warm-up.
+
+        The order rotates from round to round, so that no function always runs first. A quick run has no warm-up.
+        """
+        results: dict[K, list[T]] = {key: [] for key in turns}
+        order = list(turns)
+        for number in range(1 if self.options.quick else 0, self.options.rounds + 1):
+            self.log(f"  round {number} of {self.options.rounds}" if number else "  warm-up round")
+            for key in order:
+                result = turns[key]()
+                if number:
+                    results[key].append(result)
+            order.append(order.pop(0))
+        return results
+
+    def repeat(self, measure: Callable[[], Mapping[Metric, float]]) -> dict[Metric, Figure]:
+        """Measures rayqueue alone in every round."""
+        rounds = self.alternate({RAYQUEUE: measure})[RAYQUEUE]
+        return {metric: Figure([values[metric] for values in rounds]) for metric in rounds[0]}
+
+    def compare(
+        self,
+        systems: Sequence[System],
+        tunings: Tunings,
+        measure: Callable[[System, Settings], Mapping[Metric, float]],
+        peer: str = KAFKA,
+    ) -> dict[Metric, Figure]:
+        """Measures every system with each of its tunings in every round.
+
+        For each metric, a system is represented by the tuning with the best median.
+
+        Args:
+            systems: The systems to compare.
+            tunings: The alternative client settings of each system.
+            measure: Runs one round for one system and one tuning.
+            peer: The name to report for Kafka's side.
+        """
+        results = self.alternate(
+            {
+                (system.name, _format_settings(settings)): functools.partial(measure, system, settings)
+                for system in systems
+                for settings in tunings[system.name]
+            }
+        )
+        figures = {}
+        for metric in next(iter(results.values()))[0]:
+            values, settings = {}, {}
+            for system in systems:
+                candidates = {
+                    label: [one_round[metric] for one_round in rounds]
+                    for (name, label), rounds in results.items()
+                    if name == system.name
+                }
+                settings[system.name], values[system.name] = _best(metric, candidates)
+            has_peer = KAFKA in values
+            figures[metric] = Figure(values[RAYQUEUE], peer if has_peer else None, values.get(KAFKA, []), settings)
+        return figures
+
+
+def _best(metric: Metric, candidates: Mapping[str, list[float]]) -> tuple[str, list[float]]:
+    choose = max if metric.higher_is_better else min
+    return choose(candidates.items(), key=lambda candidate: statistics.median(candidate[1]))
+
+
+def _format_settings(settings: Settings) -> str:
+    return " ".join(f"{name}={value}" for name, value in settings.items()) or "defaults"

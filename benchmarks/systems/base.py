@@ -1,0 +1,118 @@
+"""The interface through which workloads use rayqueue and Kafka."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+from benchmarks.nodes import Node
+from rayqueue.perf.clients import Reader, Writer
+
+if TYPE_CHECKING:
+    import ray.data
+
+RAYQUEUE = "rayqueue"
+KAFKA = "Kafka"
+
+Settings: TypeAlias = Mapping[str, Any]
+"""Client or topic settings by their dotted names."""
+
+Processes: TypeAlias = dict[Node, list[int]]
+"""Process ids by node."""
+
+
+class Clients(Protocol):
+    """A picklable factory for the clients of one cluster.
+
+    Writers are idempotent and use `acks=all`. Readers start at the end of the topic and belong to no group.
+    """
+
+    def writer(self, topic: str, settings: Settings) -> AbstractContextManager[Writer]: ...
+
+    def reader(self, topic: str, settings: Settings) -> AbstractContextManager[Reader]: ...
+
+
+class System(ABC):
+    """A running cluster. Each topic has a replica on every broker.
+
+    Attributes:
+        name: `RAYQUEUE` or `KAFKA`.
+        brokers: The number of brokers.
+        clients: The factory for producers and consumers.
+    """
+
+    def __init__(self, name: str, brokers: int, clients: Clients) -> None:
+        self.name = name
+        self.brokers = brokers
+        self.clients = clients
+        self._topic_numbers = itertools.count()
+
+    @contextlib.contextmanager
+    def topic(self, partitions: int = 1, config: Settings | None = None) -> Iterator[str]:
+        """Creates a topic, yields its name once all replicas are in sync, and deletes it afterwards."""
+        name = f"bench{next(self._topic_numbers)}"
+        self.create_topic(name, partitions, {"min.insync.replicas": max(1, self.brokers - 1), **(config or {})})
+        self.wait_until_in_sync(name)
+        try:
+            yield name
+        except Exception:  # After Ctrl-C, the topic is removed with the whole cluster.
+            self.delete_topic(name)
+            raise
+        self.delete_topic(name)
+
+    def wait_until_in_sync(self, topic: str) -> None:
+        wait_until(lambda: self.is_in_sync(topic), f"all replicas of {self.name} topic {topic} to be in sync")
+
+    def check_message_count(self, topic: str, expected: int) -> None:
+        """Raises `AssertionError` if messages were lost or duplicated."""
+        count = self.message_count(topic)
+        if count != expected:
+            raise AssertionError(f"{self.name} topic {topic} holds {count} messages instead of {expected}.")
+
+    @abstractmethod
+    def create_topic(self, topic: str, partitions: int, config: Settings) -> None: ...
+
+    @abstractmethod
+    def delete_topic(self, topic: str) -> None:
+        """Deletes a topic and waits until its files are gone."""
+
+    @abstractmethod
+    def is_in_sync(self, topic: str) -> bool:
+        """Returns whether every partition has a leader and all replicas are in sync."""
+
+    @abstractmethod
+    def message_count(self, topic: str) -> int:
+        """Returns the sum of the end offsets. Kafka stores a whole Arrow batch as one message."""
+
+    @abstractmethod
+    def leader_process(self, topic: str) -> tuple[Node, int]:
+        """Returns the node and the id of the process that leads partition 0."""
+
+    @abstractmethod
+    def leader_broker_processes(self, topic: str) -> tuple[Node, list[int]]:
+        """Returns the node and all process ids of the broker that leads partition 0."""
+
+    @abstractmethod
+    def processes(self) -> Processes:
+        """Returns all server processes, without Ray's daemons."""
+
+    @abstractmethod
+    def read_dataset(self, topic: str, end_offset: int | None = None) -> ray.data.Dataset:
+        """Returns the topic as a Ray dataset, optionally only up to an offset in each partition."""
+
+    def leader_node(self, topic: str) -> Node:
+        return self.leader_process(topic)[0]
+
+
+def wait_until(condition: Callable[[], bool], what: str, timeout: float = 90.0) -> None:
+    """Polls a condition and raises `TimeoutError` if it does not become true within `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"Timed out after {timeout:g} s while waiting for {what}.")
+        time.sleep(0.05)

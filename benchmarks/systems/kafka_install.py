@@ -1,0 +1,87 @@
+"""Downloads Apache Kafka's jar files from Maven Central into a cache directory."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+VERSION = "4.3.0"
+MIN_JAVA_VERSION = 17
+
+# Kafka logs nothing without an SLF4J binding, not even the reason why it failed to start.
+_POM = f"""\
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>rayqueue.benchmarks</groupId>
+  <artifactId>kafka</artifactId>
+  <version>1</version>
+  <packaging>pom</packaging>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{VERSION}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version>
+    </dependency>
+  </dependencies>
+</project>
+"""
+
+
+def java_executable() -> str | None:
+    """Returns the path of `java` in `JAVA_HOME`, or else on `PATH`."""
+    home = os.environ.get("JAVA_HOME")
+    return (home and shutil.which("java", path=Path(home, "bin"))) or shutil.which("java")
+
+
+def java_version() -> int | None:
+    """Returns Java's major version, or None if Java is not installed."""
+    java = java_executable()
+    if java is None:
+        return None
+    output = subprocess.run([java, "-version"], capture_output=True, text=True, check=False).stderr
+    match = re.search(r'version "(\d+)', output)
+    return int(match[1]) if match else None
+
+
+def jar_directory(cache_dir: Path) -> Path:
+    return cache_dir.expanduser() / f"kafka-{VERSION}-jars"
+
+
+def is_installed(cache_dir: Path) -> bool:
+    return jar_directory(cache_dir).is_dir()
+
+
+def missing_requirement(cache_dir: Path) -> str | None:
+    """Returns a sentence that names the program that is missing on this machine, or None."""
+    if (java_version() or 0) < MIN_JAVA_VERSION:
+        return f"Kafka requires Java {MIN_JAVA_VERSION} or newer on PATH or in JAVA_HOME."
+    if not is_installed(cache_dir) and shutil.which("mvn") is None:
+        return "Downloading Kafka requires Maven (mvn)."
+    return None
+
+
+def install(cache_dir: Path) -> None:
+    """Downloads the jar files. The directory gets its final name only when it is complete.
+
+    Raises:
+        RuntimeError: Maven failed.
+    """
+    target = jar_directory(cache_dir)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with (target.parent / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=target.parent) as staging:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if is_installed(cache_dir):
+            return  # Another run downloaded the files while this one waited for the lock.
+        Path(staging, "pom.xml").write_text(_POM)
+        command = ["mvn", "--batch-mode", "--quiet", "--strict-checksums", "dependency:copy-dependencies"]
+        command += ["-DincludeScope=runtime", "-DoutputDirectory=jars"]
+        maven = subprocess.run(command, cwd=staging, capture_output=True, text=True, check=False)
+        if maven.returncode != 0:
+            raise RuntimeError(f"Maven failed to download Kafka {VERSION}:\n{maven.stdout[-2000:]}")
+        Path(staging, "jars").rename(target)

@@ -1,0 +1,118 @@
+"""rayqueue as a system under test."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rayqueue
+from benchmarks import host
+from benchmarks.nodes import Node, one_per_machine
+from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
+from rayqueue.perf.clients import RayqueueReader, RayqueueWriter
+
+if TYPE_CHECKING:
+    import ray.data
+
+    from rayqueue.cluster import Cluster
+
+# A producer sends large batches through shared memory if both ends of its connection have the same IP address. A
+# connection to this loopback address comes from 127.0.0.1, so it uses the socket.
+_SECOND_LOOPBACK_ADDRESS = "127.0.0.2"
+
+
+def disable_local_file_reads(data_dir: Path) -> None:
+    """Makes followers and consumers on this machine receive records over sockets.
+
+    In rayqueue 0.1, a process that can read the leader's nonce file reads the leader's log files directly. No setting
+    turns that off for followers. The replicated batch workload verifies the effect by counting network bytes.
+    """
+    for path in host.find_files(data_dir, "*/nonce-*"):
+        path.unlink(missing_ok=True)
+
+
+@dataclass(frozen=True)
+class RayqueueClients:
+    """Creates rayqueue clients. Producers are idempotent and use `acks=all` by default."""
+
+    connection: dict[str, Any]
+
+    def writer(self, topic: str, settings: Settings) -> RayqueueWriter:
+        return RayqueueWriter(topic, {**self.connection, **settings})
+
+    def reader(self, topic: str, settings: Settings) -> RayqueueReader:
+        return RayqueueReader(topic, {**self.connection, **settings})
+
+
+class RayqueueSystem(System):
+    """A rayqueue cluster on Ray."""
+
+    def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient, nodes: list[Node], brokers: int) -> None:
+        self._connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
+        super().__init__(RAYQUEUE, brokers, RayqueueClients(self._connection))
+        self._cluster = cluster
+        self._admin = admin
+        self._nodes = {node.id: node for node in nodes}
+
+    def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
+        if self.brokers > 1:
+            for node in self._nodes.values():
+                node.run(disable_local_file_reads, Path(self._cluster.data_dir))
+        self._admin.create_topic(topic, partitions, self.brokers, config)
+
+    def delete_topic(self, topic: str) -> None:
+        node, log_dir = self.leader_node(topic), Path(self._partition(topic).path)
+        self._admin.delete_topic(topic)
+        wait_until(lambda: not node.run(log_dir.exists), f"the files of rayqueue topic {topic} to be deleted")
+
+    def is_in_sync(self, topic: str) -> bool:
+        partitions = self._admin.describe_topic(topic).partitions
+        in_sync = all(len(partition.isr) == self.brokers and not partition.error for partition in partitions)
+        return in_sync and all(process.state == "running" for process in self._cluster.status().processes)
+
+    def message_count(self, topic: str) -> int:
+        return sum(partition.end_offset or 0 for partition in self._admin.describe_topic(topic).partitions)
+
+    def leader_process(self, topic: str) -> tuple[Node, int]:
+        endpoint = self._partition(topic).endpoint
+        leader = next(process for process in self._cluster.status().processes if process.endpoint == endpoint)
+        return self._nodes[leader.node_id], leader.pid
+
+    def leader_broker_processes(self, topic: str) -> tuple[Node, list[int]]:
+        broker_id = self._partition(topic).leader
+        processes = [process for process in self._cluster.status().processes if process.broker_id == broker_id]
+        return self._nodes[processes[0].node_id], [process.pid for process in processes]
+
+    def processes(self) -> Processes:
+        pids: Processes = {}
+        for process in self._cluster.status().processes:
+            pids.setdefault(self._nodes[process.node_id], []).append(process.pid)
+        return pids
+
+    def read_dataset(self, topic: str, end_offset: int | None = None) -> ray.data.Dataset:
+        return rayqueue.read_topic(topic, end_offset=end_offset or "latest", **self._connection)
+
+    def _partition(self, topic: str) -> Any:
+        return self._admin.describe_topic(topic).partitions[0]
+
+
+@contextlib.contextmanager
+def start_rayqueue(nodes: list[Node], brokers: int) -> Iterator[RayqueueSystem]:
+    """Starts a cluster with default settings and shuts it down afterwards.
+
+    A cluster with several brokers uses sockets for all traffic, even on one machine. A cluster with one broker keeps
+    the shortcuts that rayqueue takes for clients on the same machine.
+    """
+    name = f"bench-{uuid.uuid4().hex[:8]}"
+    shares_machine = brokers > 1 and len(one_per_machine(nodes)) == 1
+    config = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_machine else {}
+    try:
+        cluster = rayqueue.start(name, brokers, nodes[0].directory / name, config)
+        with rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers, token=cluster.token) as admin:
+            yield RayqueueSystem(cluster, admin, nodes, brokers)
+    finally:
+        rayqueue.shutdown(name)

@@ -1,0 +1,193 @@
+"""Throughput and CPU cost of Arrow batches, with one client process and one partition.
+
+A batch has 2,500 rows of 100 bytes. Rates count only the bytes of the values. Kafka carries each batch as one message.
+rayqueue has two ways to read: a consumer on the broker's machine maps the log files, and any other consumer receives
+a stream over a socket.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import os
+from collections.abc import Callable, Iterator
+
+from benchmarks import host
+from benchmarks.metrics import Figure, Metric
+from benchmarks.nodes import Node, one_per_machine
+from benchmarks.session import Session, Tunings
+from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Processes, Settings, System
+from benchmarks.workloads.base import VALUE_SIZE, Workload
+from benchmarks.workloads.records import CONSUMER_TUNINGS
+from rayqueue.perf.payload import checksum_column, random_table
+from rayqueue.perf.throughput import Transfer, consume_tables, produce_tables
+
+
+def _rate(key: str, title: str, target_ratio: float | None) -> Metric:
+    return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
+
+
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1", 1.5)
+IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3", 1.5)
+IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack", None)
+OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 1.0)
+OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped", 2.4)
+CPU_MAPPED = Metric(
+    "cpu_mapped",
+    "CPU per GB, batches in and out, mapped",
+    "s",
+    target_ratio=0.6,
+    chart_label="CPU per GB, mapped reads",
+)
+CPU_STREAMED = Metric(
+    "cpu_streamed", "CPU per GB, batches in and out, streamed", "s", chart_label="CPU per GB, streamed reads"
+)
+
+BATCH_ROWS = 2500
+MAX_ROUND_S = 2.0
+
+_KAFKA_SMALL_QUEUE = {"linger.ms": 0, "queue.buffering.max.kbytes": 16 << 10}
+_KAFKA_LARGE_REQUESTS = {"linger.ms": 5, "batch.size": 4 << 20, "queue.buffering.max.kbytes": 64 << 10}
+PRODUCER_TUNINGS: Tunings = {RAYQUEUE: [{}], KAFKA: [_KAFKA_SMALL_QUEUE, _KAFKA_LARGE_REQUESTS]}
+_STREAMED = {"mapped.reads": False}
+
+
+@contextlib.contextmanager
+def _producer(clients: Clients, topic: str, settings: Settings) -> Iterator[Callable[..., Transfer]]:
+    table = random_table(BATCH_ROWS, VALUE_SIZE)
+    with clients.writer(topic, settings) as writer:
+        writer.send_table(table)  # This batch opens the connection.
+        writer.flush()
+        yield functools.partial(produce_tables, writer, table)
+
+
+@contextlib.contextmanager
+def _consumer(clients: Clients, topic: str, settings: Settings) -> Iterator[Callable[[int], Transfer]]:
+    _, batch_checksum = checksum_column(random_table(BATCH_ROWS, VALUE_SIZE)["value"])
+
+    def consume(rows: int) -> Transfer:
+        received = consume_tables(reader, rows)
+        if received.checksum != batch_checksum * (rows // BATCH_ROWS):
+            raise AssertionError("The values read differ from the values written.")
+        return received
+
+    with clients.reader(topic, settings) as reader:
+        yield consume
+
+
+def _rows(session: Session, megabytes: int) -> int:
+    """Returns the number of rows in the whole batches that hold about this much data."""
+    return math.ceil(session.scaled(megabytes * 1e6) / VALUE_SIZE / BATCH_ROWS) * BATCH_ROWS
+
+
+def _check_rows(system: System, topic: str, rows: int) -> None:
+    """Checks that the topic holds the measured rows and the batch that opened the connection."""
+    rows += BATCH_ROWS
+    system.check_message_count(topic, rows // BATCH_ROWS if system.name == KAFKA else rows)
+
+
+def _check_used_sockets(session: Session, network_bytes_before: int, size: int) -> None:
+    """Raises `AssertionError` unless the machines have sent at least `size` more bytes over the network."""
+    sent = session.network_bytes_sent() - network_bytes_before
+    if sent < size:
+        raise AssertionError(f"Only {sent:,} of {size:,} bytes went over sockets. The rest took a local shortcut.")
+
+
+def _produce_workload(name: str, metric: Metric, brokers: int, megabytes: int, config: Settings) -> Workload:
+    def run(session: Session) -> dict[Metric, Figure]:
+        rows = _rows(session, megabytes)
+
+        def measure(system: System, settings: Settings) -> dict[Metric, float]:
+            with system.topic(config=config) as topic:
+                worker = session.worker(session.node_apart_from(system.leader_node(topic)))
+                with worker.prepare(_producer, system.clients, topic, settings) as produce:
+                    session.prepare_page_cache(rows * VALUE_SIZE, brokers)
+                    network_bytes = session.network_bytes_sent()
+                    sent = produce(rows, MAX_ROUND_S)
+                    if brokers > 1:
+                        _check_used_sockets(session, network_bytes, brokers * sent.size)
+                _check_rows(system, topic, sent.records)
+            return {metric: sent.megabytes_per_second}
+
+        return session.compare(session.systems(brokers), PRODUCER_TUNINGS, measure)
+
+    return Workload(name, [metric], run)
+
+
+def _read_modes(
+    session: Session, system: System, topic: str, settings: Settings, read: Callable[[Node, Settings], float]
+) -> tuple[float, float]:
+    """Calls `read(node, settings)` for a streamed and a mapped read. Kafka's one result stands for both."""
+    leader = system.leader_node(topic)
+    remote = session.node_apart_from(leader)
+    if system.name == KAFKA:
+        result = read(remote, settings)
+        return result, result
+    return read(remote, {**settings, **_STREAMED}), read(leader, settings)
+
+
+def run_consume(session: Session) -> dict[Metric, Figure]:
+    systems = session.systems(brokers=1)
+    rows = _rows(session, 800)
+
+    def measure(system: System, settings: Settings) -> dict[Metric, float]:
+        def read(node: Node, reader_settings: Settings) -> float:
+            with session.worker(node).prepare(_consumer, system.clients, topics[system], reader_settings) as consume:
+                return float(consume(rows).megabytes_per_second)
+
+        streamed, mapped = _read_modes(session, system, topics[system], settings, read)
+        return {OUT_STREAMED: streamed, OUT_MAPPED: mapped}
+
+    with contextlib.ExitStack() as stack:
+        topics = {system: stack.enter_context(system.topic()) for system in systems}
+        for system, topic in topics.items():
+            worker = session.worker(system.leader_node(topic))
+            with worker.prepare(_producer, system.clients, topic, PRODUCER_TUNINGS[system.name][0]) as produce:
+                session.prepare_page_cache(rows * VALUE_SIZE)
+                produce(rows)
+        session.prepare_page_cache(0)
+        return session.compare(systems, CONSUMER_TUNINGS, measure)
+
+
+def _cpu_seconds(session: Session, system: System, client_node: Node, action: Callable[[], object]) -> float:
+    """Returns the CPU time that the servers and the client use during an action. Ray's daemons count for rayqueue."""
+    processes: Processes = system.processes()
+    processes.setdefault(client_node, []).append(session.worker(client_node).run(os.getpid))
+    if system.name == RAYQUEUE:
+        for node in one_per_machine(session.nodes):
+            processes.setdefault(node, []).extend(node.run(host.ray_daemon_pids))
+
+    def total() -> float:
+        return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
+
+    before = total()
+    action()
+    return total() - before
+
+
+def run_cpu(session: Session) -> dict[Metric, Figure]:
+    rows = _rows(session, 500)
+    gigabytes = rows * VALUE_SIZE / 1e9
+
+    def measure(system: System, settings: Settings) -> dict[Metric, float]:
+        def read(node: Node, reader_settings: Settings) -> float:
+            with session.worker(node).prepare(_consumer, system.clients, topic, reader_settings) as consume:
+                return _cpu_seconds(session, system, node, lambda: consume(rows))
+
+        with system.topic() as topic:
+            node = session.node_apart_from(system.leader_node(topic))
+            with session.worker(node).prepare(_producer, system.clients, topic, settings) as produce:
+                session.prepare_page_cache(rows * VALUE_SIZE)
+                write = _cpu_seconds(session, system, node, lambda: produce(rows))
+            streamed, mapped = _read_modes(session, system, topic, CONSUMER_TUNINGS[system.name][0], read)
+        return {CPU_MAPPED: (write + mapped) / gigabytes, CPU_STREAMED: (write + streamed) / gigabytes}
+
+    return session.compare(session.systems(brokers=1), PRODUCER_TUNINGS, measure)
+
+
+PRODUCE_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=800, config={})
+PRODUCE_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=300, config={})
+PRODUCE_FSYNC = _produce_workload("batches-in-fsync", IN_FSYNC, brokers=1, megabytes=300, config={"flush.messages": 1})
+CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_MAPPED], run_consume)
+CPU = Workload("cpu", [CPU_MAPPED, CPU_STREAMED], run_cpu)

@@ -1,0 +1,110 @@
+"""The longest time without an acknowledgement when a partition's leader fails, with three replicas.
+
+A producer sends one record at a time while one of two faults occurs:
+
+* The leader's process is killed with SIGKILL.
+* All processes of the leader's broker are frozen with SIGSTOP. This stands in for a black-holed node: connections stay
+  open and requests get no response. Unlike on a black-holed node, the kernel still acknowledges TCP segments, and
+  rayqueue's coordinator keeps running.
+
+Both systems use their default failure detection. Kafka's result is set by `broker.session.timeout.ms` (9 s) and varies
+little, so Kafka is measured once per fault.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+from benchmarks import host
+from benchmarks.metrics import Figure, Metric
+from benchmarks.session import Session
+from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System, wait_until
+from benchmarks.workloads.base import VALUE_SIZE, Workload
+
+KILLED = Metric("failover_killed", "Longest time without an ack, leader killed", "s", target=0.3)
+FROZEN = Metric("failover_frozen", "Longest time without an ack, broker frozen (SIGSTOP)", "s", target=3.0)
+
+_ACKS_AROUND_FAULT = 50
+_PRODUCER_SETTINGS: dict[str, Settings] = {
+    RAYQUEUE: {},
+    # With its defaults, librdkafka would wait for a frozen broker for a minute.
+    KAFKA: {"linger.ms": 0, "socket.timeout.ms": 2000, "topic.metadata.refresh.interval.ms": 500},
+}
+
+
+@contextlib.contextmanager
+def _steady_producer(clients: Clients, topic: str, settings: Settings) -> Iterator[Callable[[], float]]:
+    """Produces in the background. The yielded function waits for further acks and returns the longest gap."""
+    ack_times: list[float] = []
+    stop = threading.Event()
+
+    def produce() -> None:
+        with clients.writer(topic, settings) as writer:
+            while not stop.wait(0.002):
+                writer.send(bytes(VALUE_SIZE))
+                writer.flush()
+                ack_times.append(time.monotonic())
+
+    def wait_for_acks() -> None:
+        wanted = len(ack_times) + _ACKS_AROUND_FAULT
+        wait_until(lambda: len(ack_times) >= wanted or producer.done(), "acknowledgements")
+        if producer.done():
+            producer.result()  # Raises the producer's error.
+
+    def longest_gap() -> float:
+        wait_for_acks()
+        return max(later - earlier for earlier, later in itertools.pairwise(list(ack_times)))
+
+    with ThreadPoolExecutor(1) as executor:
+        producer = executor.submit(produce)
+        try:
+            wait_for_acks()
+            yield longest_gap
+        finally:
+            stop.set()
+
+
+def _measure(session: Session, system: System, topic: str, fault: Metric) -> float:
+    system.wait_until_in_sync(topic)
+    if fault is KILLED:
+        node, pid = system.leader_process(topic)
+        pids, number = [pid], signal.SIGKILL
+    else:
+        node, pids = system.leader_broker_processes(topic)
+        number = signal.SIGSTOP
+    worker = session.worker(session.node_apart_from(node))
+    with worker.prepare(_steady_producer, system.clients, topic, _PRODUCER_SETTINGS[system.name]) as longest_gap:
+        try:
+            node.run(host.send_signal, pids, number)
+            return float(longest_gap())
+        finally:
+            if fault is FROZEN:
+                node.run(host.send_signal, pids, signal.SIGCONT)
+
+
+def run(session: Session) -> dict[Metric, Figure]:
+    ours, *peers = session.systems(brokers=3)
+    faults = (FROZEN, KILLED)
+    try:
+        with ours.topic() as topic:
+            figures = session.repeat(lambda: {fault: _measure(session, ours, topic, fault) for fault in faults})
+            ours.wait_until_in_sync(topic)
+        for kafka in peers:
+            # The killed broker is not restarted, so that fault comes last and the topic is not deleted.
+            kafka.create_topic("failover", 1, {"min.insync.replicas": 2})
+            for fault in faults:
+                session.log(f"  Kafka: {fault.title}")
+                gap = _measure(session, kafka, "failover", fault)
+                figures[fault] = Figure(figures[fault].values, KAFKA, [gap])
+        return figures
+    finally:
+        session.stop_clusters()
+
+
+WORKLOAD = Workload("failover", [KILLED, FROZEN], run)

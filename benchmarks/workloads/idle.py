@@ -1,0 +1,69 @@
+"""The cost of a newly started rayqueue cluster with one broker and no traffic, and of each idle partition replica.
+
+The figures cover all of rayqueue's actors, including the coordinator. They do not include Ray's daemons.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+from benchmarks import host
+from benchmarks.metrics import Figure, Metric
+from benchmarks.session import Session
+from benchmarks.systems.base import Processes
+from benchmarks.workloads.base import Workload
+
+MEMORY = Metric("idle_memory", "Idle broker, memory (PSS)", "MB", target=330)
+CPU = Metric("idle_cpu", "Idle broker, CPU", "% of a core", target=4)
+THREADS = Metric("idle_threads", "Idle broker, threads", "threads", target=287)  # Fewer than the 288 of version 0.1.
+REPLICA_MEMORY = Metric("idle_replica_memory", "Idle partition replica, memory (USS)", "KiB", target=16)
+
+WINDOW_S = 2.0
+PARTITIONS_PER_ROUND = 1000
+
+
+def _footprints(processes: Processes) -> list[host.Footprint]:
+    return [node.run(host.footprint, pids) for node, pids in processes.items()]
+
+
+def _cpu_seconds(processes: Processes) -> float:
+    return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
+
+
+def run(session: Session) -> dict[Metric, Figure]:
+    session.stop_clusters()
+    system = session.rayqueue(brokers=1)
+    with system.topic():  # Creating a topic waits until all processes are running.
+        processes = system.processes()
+
+    def measure_broker() -> dict[Metric, float]:
+        cpu_before, started = _cpu_seconds(processes), time.monotonic()
+        time.sleep(session.scaled(WINDOW_S))
+        cores = (_cpu_seconds(processes) - cpu_before) / (time.monotonic() - started)
+        footprints = _footprints(processes)
+        return {
+            MEMORY: sum(footprint.pss for footprint in footprints) / 1e6,
+            CPU: 100 * cores,
+            THREADS: sum(footprint.threads for footprint in footprints),
+        }
+
+    # The topics accumulate, because a later round would otherwise reuse the memory that an earlier one freed.
+    topics = (f"idle{number}" for number in itertools.count())
+    partitions = int(session.scaled(PARTITIONS_PER_ROUND))
+
+    def measure_replicas() -> dict[Metric, float]:
+        before = sum(footprint.uss for footprint in _footprints(processes))
+        topic = next(topics)
+        system.create_topic(topic, partitions, {})
+        system.wait_until_in_sync(topic)
+        after = sum(footprint.uss for footprint in _footprints(processes))
+        return {REPLICA_MEMORY: (after - before) / partitions / 1024}
+
+    try:
+        return {**session.repeat(measure_broker), **session.repeat(measure_replicas)}
+    finally:
+        session.stop_clusters()
+
+
+WORKLOAD = Workload("idle", [MEMORY, CPU, THREADS, REPLICA_MEMORY], run)

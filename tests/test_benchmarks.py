@@ -1,0 +1,42 @@
+"""A smoke test of the benchmarks. It needs neither Kafka nor Java."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+def benchmarks(*arguments: object) -> str:
+    command = [sys.executable, "-m", "benchmarks", *map(str, arguments)]
+    result = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_quick_run_is_saved_and_reported(tmp_path: Path) -> None:
+    results, data_dir = tmp_path / "results.json", tmp_path / "data"
+    data_dir.mkdir()
+    workloads = ["calls", "produce", "consume", "cpu", "latency-rf1-1k"]
+
+    benchmarks("run", *workloads, "--quick", "--no-kafka", "--data-dir", data_dir, "--output", results)
+
+    saved = json.loads(results.read_text())
+    assert set(saved["seconds"]) == set(workloads)
+    assert all(figure["values"][0] > 0 for figure in saved["figures"].values())
+    assert list(data_dir.iterdir()) == []
+
+    # The chart needs a peer, so one figure gets made-up values for Kafka.
+    saved["environment"] |= {"kafka": "4.3.0", "java": 17}
+    saved["figures"]["produce_records"] |= {"peer": "Kafka", "peer_values": [1.0]}
+    results.write_text(json.dumps(saved))
+    report = benchmarks("report", results, "--baseline", results, "--chart", tmp_path / "chart.png")
+
+    header_rows = 2
+    assert sum(line.startswith("|") for line in report.splitlines()) == header_rows + len(saved["figures"])
+    assert (tmp_path / "chart.png").read_bytes().startswith(b"\x89PNG")
