@@ -1,237 +1,199 @@
-"""`rayqueue demo`: the main job on real data, from an empty machine to checked results.
-
-Three brokers, three replicas; two producers, a service between two topics, two services that join topics, and a group
-of three that shares a topic, each in its own process and without Ray. In the middle a leader's process is killed, and
-one of the group too, and one joins it; then everything is read again and compared with the source.
-"""
+"""Runs the demo: starts a cluster and the services, sends the flights, and kills two processes along the way."""
 
 from __future__ import annotations
 
 import contextlib
+import io
 import os
-import shutil
 import signal
+import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
+import ray
 from rich.console import Console
+from rich.progress import track
 
 import rayqueue
-from rayqueue.demo import board, failover
-from rayqueue.demo import source as data
-from rayqueue.demo.board import HandOver
-from rayqueue.demo.failover import Failover, Killed, Victim
-from rayqueue.demo.flow import Flow
-from rayqueue.demo.interrupts import undisturbed
-from rayqueue.demo.processes import Services
-from rayqueue.demo.progress import step, watch
-from rayqueue.demo.report import Outcome, show, to_dict
-from rayqueue.demo.services import SERVICES, Job
-from rayqueue.demo.topics import DELAYS, FLIGHTS, TOPICS, WEATHER
-from rayqueue.demo.verify import (
-    Source,
-    busiest_aircraft,
-    check_copies,
-    check_flights,
-    check_services,
-    prepare,
-    read_back,
-)
+from rayqueue.cluster import Cluster
+from rayqueue.demo import data, report, services
+from rayqueue.demo.services import GROUP, Settings
+from rayqueue.errors import RayQueueError
 
-READY_S = 60.0
-STALL_S = 30.0
-PACE_S = 3.0  # the flights take as long at least; a leader is killed meanwhile
+# The days of the year on which the events happen.
+KILL_LEADER_DAY = 101
+KILL_WORKER_DAY = 151
+ADD_WORKER_DAY = 251
 
-# On one small machine an actor for each broker's partitions is enough; a process costs half a second to start.
-CLUSTER_CONFIG = {"num.replica.actors": 1}
+WORKERS = ["worker-1", "worker-2", "worker-3"]
+KILLED_WORKER = "worker-2"
+ADDED_WORKER = "worker-4"
+
+SECONDS_PER_DAY = 0.02  # The producer is paced so that the failures happen under a steady load.
+TIMEOUT_S = 120.0
 
 
-def run(
-    console: Console,
-    brokers: int = 3,
-    data_dir: str | os.PathLike[str] | None = None,
-    keep: bool = False,
-    as_json: bool = False,
-    flights: int | None = None,
-) -> bool:
-    """Runs the demo.
+def run(console: Console, data_dir: Path | None = None) -> bool:
+    """Runs the demo and prints its report.
 
     Args:
-        console: where to print.
-        brokers: brokers of its cluster.
-        data_dir: where it makes a directory of its own for the data; None: the system's directory for such things.
-        keep: leave the data there at the end.
-        as_json: print one JSON object at the end, nothing else.
-        flights: send the first so many flights only, and the weather up to then; None: all 336,776.
+        console: The console to print to.
+        data_dir: An empty directory in which to keep the cluster's data. By default the data is deleted at the end.
 
     Returns:
-        Whether all checks have passed.
-
-    Raises:
-        RayQueueError: the cluster or a service has failed. Then too, as after Ctrl-C, all of them have ended.
+        Whether all checks passed.
     """
-    outcome = _run(brokers, data_dir, keep, flights, Console(quiet=True) if as_json else console)
-    if as_json:
-        console.print_json(data=to_dict(outcome))
-    return outcome.ok
+    flights, weather = data.read_flights(), data.read_weather()
+    console.print("Starting Ray and three brokers...")
+    with _ray_messages_only_on_failure(), _private_cluster(data_dir) as cluster:
+        client = {"bootstrap.servers": cluster.bootstrap_servers, "token": cluster.token}
+        with rayqueue.AdminClient(client) as admin:
+            admin.create_topics(services.TOPICS)
+            observed = Pipeline(cluster, client, admin, console).run(flights, weather)
+            checks = report.check(client, admin, flights, weather, observed)
+    report.show(console, checks, observed, data_dir)
+    return all(passed for passed, _ in checks)
 
 
-def _run(brokers: int, data_dir: Any, keep: bool, flights: int | None, out: Console) -> Outcome:
-    began = time.monotonic()
-    out.print(
-        "[bold]rayqueue demo[/]: the flights that left New York in 2013, through a log of topics and partitions\n"
-    )
-    with step(out, "Reading the source: flights and weather (nycflights13)"):
-        sent = data.read_flights(flights)
-        source = prepare(sent, data.weather_of(sent))
-    with _directory(data_dir, keep) as directory, _cluster(brokers, directory, out) as cluster:
-        with step(out, f"Creating topics {', '.join(topic.name for topic in TOPICS)}"):
-            _create_topics(cluster)
-        flow, killed, group = _run_services(source, cluster, out)
-        lost = None if killed is None else _look(killed, flow, cluster, out)
-        with step(out, "Reading all flights again, comparing them with the source"):
-            outcome = _verify(source, flow, lost, group, cluster, directory if keep else None)
-        outcome = outcome._replace(seconds=time.monotonic() - began)
-        show(outcome, out)
-    return outcome
+class Pipeline:
+    """The services of the demo, each in a Ray actor. The flights producer runs in this process."""
+
+    def __init__(self, cluster: Cluster, client: Settings, admin: rayqueue.AdminClient, console: Console) -> None:
+        self._cluster = cluster
+        self._client = client
+        self._admin = admin
+        self._console = console
+        self._observed = report.Observations()
+        self._results: dict[str, Any] = {}  # The ObjectRef of each service that was started and not killed.
+
+        console.print("Starting the services...")
+        actor_class: Any = ray.remote(num_cpus=0, max_concurrency=2)(services.Service)
+        names = ["weather", "delays", "wind", "visibility", *WORKERS, ADDED_WORKER]
+        self._actors = {name: actor_class.remote() for name in names}
+        self._pids = {name: ray.get(actor.pid.remote(), timeout=TIMEOUT_S) for name, actor in self._actors.items()}
+
+    def run(self, flights: pa.Table, weather: pa.Table) -> report.Observations:
+        """Runs all services until they have processed all records."""
+        for name in WORKERS:
+            self._start_worker(name)
+        self._wait_until("the consumer group has formed", lambda: self._group_members() == WORKERS)
+
+        departure_count = services.departures(flights).num_rows
+        self._start("weather", services.send_weather)
+        self._start("delays", services.write_delays, flights.num_rows)
+        self._start("wind", services.join_with_weather, "delays", departure_count, weather.num_rows, "wind_speed")
+        self._start("visibility", services.join_with_weather, "flights", flights.num_rows, weather.num_rows, "visib")
+        self._send_flights(flights)
+
+        self._console.print("Waiting for the services to finish...")
+        survivors = sorted({*WORKERS, ADDED_WORKER} - {KILLED_WORKER})
+        self._wait_until("the consumer group has rebalanced", lambda: self._group_members() == survivors)
+        self._wait_until("the consumer group has no lag", lambda: self._admin.describe_group(GROUP).lag == 0)
+        self._wait_until("all replicas are in sync", lambda: not self._admin.describe_cluster().under_replicated)
+        for name in survivors:
+            self._actors[name].stop.remote()
+        results = {name: ray.get(result, timeout=TIMEOUT_S) for name, result in self._results.items()}
+        self._observed.mean_delays = {"wind_speed": results["wind"], "visib": results["visibility"]}
+        return self._observed
+
+    def _send_flights(self, flights: pa.Table) -> None:
+        """Sends the flights day by day. Every tenth day is sent as single records, and the others as Arrow batches."""
+        events = {
+            KILL_LEADER_DAY: self._kill_leader,
+            KILL_WORKER_DAY: self._kill_worker,
+            ADD_WORKER_DAY: self._add_worker,
+        }
+        console = self._console
+        console.print(f"Sending {flights.num_rows:,} flights...")
+        days = track(_split_by_day(flights), "", console=console, transient=True, disable=not console.is_terminal)
+        with rayqueue.Producer(self._client) as producer:
+            for number, day in enumerate(days, start=1):
+                if number in events:
+                    events[number]()
+                sent = time.monotonic()
+                for future in services.send_flights(producer, day, as_batch=number % 10 != 0):
+                    future.result()
+                waited = time.monotonic() - sent
+                if number == KILL_LEADER_DAY:
+                    self._observed.failover_s = waited
+                self._observed.flights_acknowledged += day.num_rows
+                time.sleep(max(0.0, SECONDS_PER_DAY - waited))
+
+    def _kill_leader(self) -> None:
+        partitions = self._admin.describe_topic("flights").partitions
+        broker_id = partitions[0].leader
+        pid = next(p.pid for p in self._cluster.status().processes if (p.role, p.broker_id) == ("replica", broker_id))
+        led = {p.partition: p.leader_epoch for p in partitions if p.leader == broker_id}
+        self._observed.killed_leader_epochs = led
+        self._console.print(f"  kill -9 {pid}: the leader of {', '.join(f'flights-{p}' for p in led)}")
+        os.kill(pid, signal.SIGKILL)
+
+    def _kill_worker(self) -> None:
+        member = next(m for m in self._admin.describe_group(GROUP).members if m.client_id == KILLED_WORKER)
+        self._observed.killed_worker = KILLED_WORKER
+        self._observed.killed_worker_partitions = [tp.partition for tp in member.assignment]
+        self._observed.worker_killed_at = time.time()
+        self._console.print(f"  kill -9 {self._pids[KILLED_WORKER]}: {KILLED_WORKER}, a member of the consumer group")
+        del self._results[KILLED_WORKER]
+        os.kill(self._pids[KILLED_WORKER], signal.SIGKILL)
+
+    def _add_worker(self) -> None:
+        self._console.print(f"  {ADDED_WORKER} joins the consumer group")
+        self._start_worker(ADDED_WORKER)
+
+    def _start(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
+        self._results[name] = self._actors[name].run.remote(function, self._client, *arguments)
+
+    def _start_worker(self, name: str) -> None:
+        self._results[name] = self._actors[name].run_until_stopped.remote(services.process_flights, self._client, name)
+
+    def _group_members(self) -> list[str]:
+        """Returns the sorted names of the group's members, or an empty list while the group is rebalancing."""
+        if not any(group.group == GROUP and group.state == "Stable" for group in self._admin.list_groups()):
+            return []
+        return sorted(member.client_id for member in self._admin.describe_group(GROUP).members)
+
+    def _wait_until(self, description: str, condition: Callable[[], bool]) -> None:
+        """Polls a condition. Raises the exception of any service that fails in the meantime."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition():
+            results = list(self._results.values())
+            finished, _ = ray.wait(results, num_returns=len(results), timeout=0.1)
+            ray.get(finished)
+            if time.monotonic() > deadline:
+                raise RayQueueError(f"The demo timed out after {TIMEOUT_S:.0f} s while waiting until {description}.")
+
+
+def _split_by_day(flights: pa.Table) -> list[pa.Table]:
+    starts = [0, *(np.flatnonzero(np.diff(flights["day"].to_numpy())) + 1), flights.num_rows]
+    return [flights[start:end] for start, end in zip(starts, starts[1:], strict=False)]
 
 
 @contextlib.contextmanager
-def _directory(parent: Any, keep: bool) -> Iterator[Path]:
-    """A fresh directory, removed at the end unless it is to be kept."""
-    if parent is not None:
-        Path(parent).mkdir(parents=True, exist_ok=True)
-    directory = Path(tempfile.mkdtemp(prefix="rayqueue-demo-", dir=parent)).resolve()
-    try:
-        yield directory
-    finally:
-        if not keep:
-            with undisturbed():
-                shutil.rmtree(directory)
-
-
-@contextlib.contextmanager
-def _cluster(brokers: int, directory: Path, out: Console) -> Iterator[Any]:
-    """A cluster of its own, shut down at the end."""
-    name = f"demo-{os.getpid()}"
-    on_sigterm = signal.getsignal(signal.SIGTERM)
-    try:
-        with step(out, f"Starting a cluster of {brokers} brokers on Ray"):
-            cluster = rayqueue.start(name=name, brokers=brokers, data_dir=str(directory), config=CLUSTER_CONFIG)
-        signal.signal(signal.SIGTERM, on_sigterm)  # Ray has set a handler of its own
+def _private_cluster(data_dir: Path | None) -> Iterator[Cluster]:
+    """Runs three brokers on a new local Ray instance, so that the demo kills only its own processes."""
+    os.environ["RAY_ADDRESS"] = "local"
+    sigterm_handler = signal.getsignal(signal.SIGTERM)
+    with (
+        tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary,
+        rayqueue.start(brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1}) as cluster,
+    ):
+        signal.signal(signal.SIGTERM, sigterm_handler)  # Ray replaces the handler when it starts.
         yield cluster
-    finally:
-        with undisturbed():  # also after a start that failed half-way
-            rayqueue.shutdown(name=name)
 
 
-def _settings(cluster: Any) -> dict[str, Any]:
-    return {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
-
-
-def _create_topics(cluster: Any) -> None:
-    with rayqueue.AdminClient(**_settings(cluster)) as admin:
-        for topic in TOPICS:
-            admin.create_topic(topic.name, topic.partitions, schema=topic.schema, key_column=topic.key_column)
-        # The first group of a cluster has its coordinators started: better now than while the flights flow.
-        admin.reset_group_offsets(board.GROUP, "earliest", topics=[FLIGHTS])
-
-
-def _run_services(source: Source, cluster: Any, out: Console) -> tuple[Flow, Killed | None, HandOver]:
-    expected = {FLIGHTS: source.flights.num_rows, WEATHER: source.weather.num_rows, DELAYS: source.departed}
-    flow = Flow()
-    with Services() as services:
-        with step(out, f"Starting {len(SERVICES)} services, each a process that knows only the address"):
-            for name in SERVICES:
-                services.start(Job(name, cluster.bootstrap_servers, cluster.token, expected, PACE_S))
-            services.wait_ready(READY_S)
-            victim = failover.choose(rayqueue.status(cluster.name))
-        events = Events(source.flights.num_rows, victim, services, out)
-        flowing = step(out, "Producing and consuming, all at once", spinner=False)
-        with flowing, watch(out, flow, expected) as news:
-            services.go(*(name for name in SERVICES if name != board.LATE))
-            for name, event in services.events(STALL_S):
-                flow.take(name, event)
-                events.take(name, event, flow.produced.get(FLIGHTS, 0))
-                news()
-    return flow, events.killed, events.board.outcome()
-
-
-class Events:
-    """What happens while the records flow: processes are killed, a service is let in, the group ends.
-
-    Attributes:
-        killed: the leader's process, once it was killed. board: the account of the group.
-    """
-
-    def __init__(self, flights: int, victim: Victim | None, services: Services, out: Console) -> None:
-        self._expected = flights
-        self._victim = victim
-        self._services = services
-        self._out = out
-        self._member_killed = self._let_in = self._stopped = False
-        self.killed: Killed | None = None
-        self.board = board.Board(flights)
-
-    def take(self, name: str, event: dict[str, Any], flights: int) -> None:
-        """After an event of a service, with so many flights acked."""
-        now_s = time.monotonic()
-        self.board.take(name, event.get("processed", []), now_s)
-        self.board.has(name, event.get("has", []), now_s)
-        if self._victim is not None and self.killed is None and flights >= failover.KILL_AT * self._expected:
-            led = failover.names(self._victim.leads)
-            self._out.print(f"  kill -9 {self._victim.pid}: the process that leads {led}")
-            self.killed = failover.kill(self._victim, flights)
-        if not self._member_killed and flights >= board.KILL_AT * self._expected and self.board.worked(board.VICTIM):
-            self._member_killed = True
-            pid = self._services.kill(board.VICTIM)
-            self._out.print(f"  kill -9 {pid}: {board.VICTIM}, one of the group of three that shares the flights")
-            self.board.killed(pid, flights, now_s)
-        if not self._let_in and flights >= board.JOIN_AT * self._expected:
-            self._let_in = True
-            self._services.go(board.LATE)
-            self._out.print(f"  {board.LATE} joins the group")
-            self.board.let_in(now_s)
-        if self.board.done and not self._stopped:
-            self._stopped = True
-            self._services.stop(*board.FIRST, board.LATE)
-
-
-def _look(killed: Killed, flow: Flow, cluster: Any, out: Console) -> Failover:
-    text = "Waiting until the process that was killed is back and in sync"
-    with step(out, text), rayqueue.AdminClient(**_settings(cluster)) as admin:
-        return failover.look(admin, killed, flow.gap_s["flights-producer"])
-
-
-def _verify(
-    source: Source, flow: Flow, lost: Failover | None, group: HandOver, cluster: Any, kept: Path | None
-) -> Outcome:
-    log = read_back(_settings(cluster), FLIGHTS)
-    with rayqueue.AdminClient(**_settings(cluster)) as admin:
-        described = [admin.describe_topic(topic.name) for topic in TOPICS]
-        members = admin.describe_cluster().brokers
-    checks = check_flights(source, flow.produced.get(FLIGHTS, 0), log)
-    checks += check_services(source, flow.produced, flow.results)
-    checks += [] if lost is None else failover.check_failover(lost, flow.produced.get(FLIGHTS, 0))
-    checks += board.check_group(group, flow.produced.get(FLIGHTS, 0))
-    biggest = max(described[0].partitions, key=lambda p: p.records or 0)
-    segments = Path(biggest.path)
-    if segments.is_dir():  # on this machine
-        checks.append(check_copies(segments, biggest.replicas, biggest.records or 0))
-    return Outcome(
-        source=source,
-        flow=flow,
-        failover=lost,
-        group=group,
-        topics=described,
-        brokers=members,
-        checks=checks,
-        aircraft=busiest_aircraft(log),
-        segments=segments,
-        kept=kept,
-        name=cluster.name,
-        seconds=0.0,
-    )
+@contextlib.contextmanager
+def _ray_messages_only_on_failure() -> Iterator[None]:
+    """Holds back what Ray prints. Ray warns about every killed worker, but these kills are intentional."""
+    messages = io.StringIO()
+    try:
+        with contextlib.redirect_stdout(messages):
+            yield
+    except Exception:
+        sys.stderr.write(messages.getvalue())
+        raise
