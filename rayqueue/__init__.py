@@ -1,18 +1,18 @@
-"""rayqueue: a partitioned, durable event log with Kafka's semantics, inside a Ray cluster, speaking Arrow.
+"""rayqueue is a partitioned, replicated event log with Kafka's semantics that runs inside a Ray cluster.
 
-::
+```python
+import rayqueue
 
-    import rayqueue
+rayqueue.start()
+rayqueue.AdminClient().create_topic("clicks", partitions=3)
+with rayqueue.Producer() as producer:
+    producer.produce("clicks", value=b"hello", key=b"u1")
+with rayqueue.Consumer("clicks", auto_offset_reset="earliest", stop_at="latest") as consumer:
+    for message in consumer:
+        print(message.partition, message.offset, message.value)
+```
 
-    cluster = rayqueue.start()
-    rayqueue.AdminClient().create_topic("clicks", partitions=3)
-    with rayqueue.Producer() as producer:
-        producer.produce("clicks", value=b"hello", key=b"u1").result(timeout=10)
-    with rayqueue.Consumer("clicks", auto_offset_reset="earliest", stop_at="latest") as consumer:
-        for message in consumer:
-            print(message.partition, message.offset, message.value)
-
-The names are imported when they are first used: `import rayqueue` imports neither Ray nor pyarrow.
+The public names are imported on first use, so `import rayqueue` imports neither Ray nor pyarrow.
 """
 
 from __future__ import annotations
@@ -106,10 +106,10 @@ _LAZY = {
 
 
 def _find_actors(path: list[str]) -> None:
-    """Makes `rayqueue.actors` importable in a plain checkout, where it is the directory `actors/` beside `rayqueue/`.
+    """Makes `rayqueue.actors` importable from a checkout, where it is the directory `actors/` next to `rayqueue/`.
 
-    Scripts and Ray's workers put their working directory first on `sys.path`; in a checkout they find this package
-    without the `rayqueue/actors` that an installed one has.
+    Scripts and Ray workers put their working directory first on `sys.path`. In a checkout they therefore find this
+    package instead of the installed one, which contains `rayqueue/actors`.
     """
     here = path[0]
     root = os.path.dirname(here)
@@ -134,5 +134,5 @@ if not TYPE_CHECKING:  # with it a type checker would take every name for one th
 
 
 def __dir__() -> list[str]:
-    """The public names only: what the module needs itself would stand among the completions."""
+    """Returns only the public names, to keep tab completion short."""
     return sorted(__all__)

@@ -1,4 +1,4 @@
-"""The admin client: topics, their settings, partitions and records, and the cluster as a whole. No Ray, no actors."""
+"""The `AdminClient` class."""
 
 from __future__ import annotations
 
@@ -84,14 +84,17 @@ SETTLE_TIMEOUT_S = 2.0
 
 
 class AdminClient(AdminGroups):
-    """Administers a cluster. Calls are synchronous; it is thread-safe, and closes with `with` or `close()`.
+    """Manages topics, partitions, consumer groups and leaders.
+
+    All methods block until the change has taken effect. The client is thread-safe. Use it in a `with` block or call
+    `close`.
 
     Args:
-        config: a dict of settings, or the bootstrap servers alone, as text or a list.
-        settings: the same by keyword: `bootstrap_servers="auto"`, `cluster`, `token`, `request_timeout_ms`, ...
+        config: A dict of settings by their dotted names, or just the bootstrap servers as a string or a list.
+        **settings: The same settings as keyword arguments, such as `bootstrap_servers`, `cluster` and `token`.
 
     Raises:
-        ConfigError: a setting is unknown or malformed.
+        ConfigError: A setting is unknown or invalid.
     """
 
     def __init__(
@@ -116,7 +119,7 @@ class AdminClient(AdminGroups):
         raise TypeError("an AdminClient holds connections and is not pickled: make one where it is used")
 
     def close(self) -> None:
-        """Closes the connections; may be called again."""
+        """Closes the connections. Further calls have no effect."""
         self._closing()
 
     # --- topics ----------------------------------------------------------------------------------------------------
@@ -131,23 +134,28 @@ class AdminClient(AdminGroups):
         key_column: str | None = None,
         exist_ok: bool = False,
     ) -> None:
-        """Creates a topic and returns once every partition has a leader.
+        """Creates a topic and waits until every partition has a leader.
 
         Args:
-            name: `[a-zA-Z0-9._-]{1,249}`.
-            partitions: how many.
-            replication_factor: replicas of each; None for the cluster's default.
-            config: settings of the topic by Kafka's names (`retention.ms`, ... or `retention_ms`).
-            schema: columns of a typed topic, also as `Dataset.schema()` of Ray Data gives them; None for Kafka's record
-                of key, value and headers. A dictionary column is stored, described and consumed as its value type:
-                dictionary<int32, string> comes back as string. Tensors are lists.
-            key_column: the column of `schema` that keys the records.
-            exist_ok: do not raise if an equal topic exists already.
+            name: 1 to 249 characters from `a-z`, `A-Z`, `0-9`, `.`, `_` and `-`.
+            partitions: The number of partitions.
+            replication_factor: The number of replicas of each partition. The default is the cluster's
+                `default.replication.factor`.
+            config: Topic settings, such as `{"retention.ms": "7d"}`.
+            schema: The columns of a typed topic, as a `pyarrow.Schema` or the schema of a Ray dataset. Dictionary
+                columns are stored as their value type, and tensors as lists. Without a schema, the topic is untyped and
+                stores keys, values and headers as bytes.
+            key_column: The column of `schema` that serves as the record key.
+            exist_ok: Whether to succeed if an identical topic already exists.
 
         Raises:
-            TopicAlreadyExists: it exists; with exist_ok, it exists and differs, and the message says how.
-            InvalidTopic, InvalidPartitions, InvalidReplicationFactor, SchemaMismatch, ConfigError: bad arguments.
-            RequestTimeout: a leader does not serve within 30 s; the topic may exist all the same.
+            TopicAlreadyExists: The topic exists. With `exist_ok`, it exists with a different definition.
+            InvalidTopic: The name is invalid.
+            InvalidPartitions: The number of partitions is out of range.
+            InvalidReplicationFactor: The replication factor is below 1 or above the number of brokers.
+            SchemaMismatch: The schema has an unsupported type or a reserved column name.
+            ConfigError: A setting is unknown or invalid.
+            RequestTimeout: A leader was not ready within 30 seconds. The topic may have been created.
         """
         topic = NewTopic(name, partitions, replication_factor, config, schema, key_column)
         try:
@@ -160,12 +168,11 @@ class AdminClient(AdminGroups):
                 raise TopicAlreadyExists(f"topic {name!r} exists already, with {differs}") from None
 
     def create_topics(self, topics: Sequence[NewTopic]) -> None:
-        """Creates several topics in one request.
+        """Creates several topics in one request. The request is not atomic.
 
         Raises:
-            RayQueueError: the first error, if a topic could not be created; the others then exist all the same. The
-                message names those that were created and those that were not.
-            ConfigError: it was given something else than NewTopics.
+            RayQueueError: A topic could not be created, for one of the reasons listed under `create_topic`. The message
+                lists the topics that were created.
         """
         if isinstance(topics, NewTopic) or not isinstance(topics, Iterable):
             raise ConfigError(f"create_topics takes a list of NewTopic(name, partitions, ...), not {topics!r}")
@@ -177,10 +184,10 @@ class AdminClient(AdminGroups):
             self._change("create_topics", CreateTopicsRequest(specs, CHANGE_TIMEOUT_MS))
 
     def delete_topic(self, name: str) -> None:
-        """Deletes a topic and its records, for good.
+        """Permanently deletes a topic and its records.
 
         Raises:
-            UnknownTopicOrPartition: there is none.
+            UnknownTopicOrPartition: The topic does not exist.
         """
         names = [topic.name for topic in self._metadata().topics]
         if name not in names:
@@ -191,11 +198,17 @@ class AdminClient(AdminGroups):
             self._change("delete_topics", DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
 
     def create_partitions(self, name: str, partitions: int) -> None:
-        """Adds partitions, so that there are `partitions` in all. Keyed records may land elsewhere from then on.
+        """Increases the number of partitions of a topic (KIP-195).
+
+        Existing records stay in their partitions. New records with the same key may go to a different partition.
+
+        Args:
+            name: The name of the topic.
+            partitions: The new total number of partitions.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic.
-            InvalidPartitions: not more than there are.
+            UnknownTopicOrPartition: The topic does not exist.
+            InvalidPartitions: The new total is not greater than the current number.
         """
         present = len(self._topic(name).partitions)
         total = whole(partitions)
@@ -207,25 +220,29 @@ class AdminClient(AdminGroups):
         self._change("create_partitions", CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
 
     def list_topics(self, internal: bool = False) -> list[str]:
-        """Names of all topics, sorted; rayqueue's own only when `internal`."""
+        """Returns the sorted names of all topics. `internal=True` includes topics such as `__consumer_offsets`."""
         names = (topic.name for topic in self._metadata().topics)
         return sorted(name for name in names if internal or not name.startswith(INTERNAL_PREFIX))
 
     def describe_topic(self, name: str) -> TopicDescription:
-        """A topic with its partitions: leaders, replicas, offsets, sizes, settings.
+        """Returns a topic's schema, settings and partitions, with their leaders, replicas, offsets and sizes.
 
-        A leader that does not answer within 3 s leaves its partition's offsets None and says why in `error`.
+        If a leader does not respond within 3 seconds, its partitions have `None` as offsets and the reason in `error`.
 
         Raises:
-            UnknownTopicOrPartition: there is none.
+            UnknownTopicOrPartition: The topic does not exist.
         """
         return self.describe_topics([name])[0]
 
     def describe_topics(self, names: Iterable[str] | None = None, internal: bool = False) -> list[TopicDescription]:
-        """Several topics, or all of them (rayqueue's own only when `internal`), in the order given or by name.
+        """Describes several topics, like `describe_topic`.
+
+        Args:
+            names: The topics, in the order of the result. The default is all topics, sorted by name.
+            internal: Whether the default includes internal topics.
 
         Raises:
-            UnknownTopicOrPartition: one does not exist. ConfigError: a single name.
+            UnknownTopicOrPartition: One of the topics does not exist.
         """
         wanted = None if names is None else topic_names(names)
         topics = {topic.name: topic for topic in self._metadata().topics}
@@ -251,20 +268,24 @@ class AdminClient(AdminGroups):
     # --- settings --------------------------------------------------------------------------------------------------
 
     def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
-        """Every effective setting of a topic by dotted name: its value, whether that is the default, and its source.
+        """Returns every setting of a topic by its dotted name, with its effective value and the source of that value.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic.
+            UnknownTopicOrPartition: The topic does not exist.
         """
         return config_entries(self._topic(name))
 
     def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
-        """Changes settings of a topic; None resets one to the default. In effect at every living replica on return.
+        """Changes settings of a topic and waits until all online replicas have applied them (KIP-339).
+
+        Args:
+            name: The name of the topic.
+            config: The settings to change. A value of `None` restores the default. Other settings are unchanged.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic.
-            ConfigError: a setting is unknown, malformed, or contradicts another.
-            RequestTimeout: a replica has not applied the change within 30 s; it is not taken back.
+            UnknownTopicOrPartition: The topic does not exist.
+            ConfigError: A setting is unknown, is invalid, or contradicts another setting.
+            RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
         changes = config_changes(config, self._topic(name))
         self._change("alter_config", AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
@@ -272,18 +293,18 @@ class AdminClient(AdminGroups):
     # --- records ---------------------------------------------------------------------------------------------------
 
     def delete_records(self, offsets: ByPartition[int] | Iterable[Partition]) -> dict[TopicPartition, int]:
-        """Deletes the records before an offset of each partition; the log starts there afterwards.
+        """Deletes all records before the given offset in each partition (KIP-107).
 
         Args:
-            offsets: {TopicPartition: offset}, or TopicPartitions with their offsets; tuples will do. -1 (OFFSET_END):
-                all records.
+            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets. `OFFSET_END`
+                deletes all records.
 
         Returns:
             The new log start offset of each partition.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic or partition.
-            OffsetOutOfRange: an offset is beyond the partition's end. Other partitions may have been done.
+            UnknownTopicOrPartition: A topic or partition does not exist.
+            OffsetOutOfRange: An offset is beyond the end of its partition. The other partitions may have been changed.
         """
         wanted = truncations(offsets)
         for tp in wanted:
@@ -293,25 +314,27 @@ class AdminClient(AdminGroups):
     # --- the cluster -----------------------------------------------------------------------------------------------
 
     def describe_cluster(self) -> ClusterDescription:
-        """Brokers, coordinator, and how many partitions lack a leader or replicas."""
+        """Returns the brokers, the active coordinator, and the partitions that are offline or under-replicated."""
         return describe_cluster(self._metadata())
 
     def elect_leaders(self, partitions: Iterable[Partition] | None = None, unclean: bool = False) -> int:
-        """Makes the preferred replica of each partition (the first in its list) the leader again, where it is in sync:
-        after restarts, few brokers may lead most partitions.
+        """Makes the preferred replica of each partition its leader, if that replica is in sync (KIP-460).
+
+        The preferred replica is the first one in the partition's replica list. Use this method to spread the leaders
+        evenly after brokers have restarted.
 
         Args:
-            partitions: which; None: all.
-            unclean: instead, give partitions (which must be named) that have no leader a living replica as leader, even
-                if it lacks acked records: those are lost for good (KIP-460).
+            partitions: The partitions. The default is all partitions.
+            unclean: Whether to elect an out-of-sync replica for partitions that have no leader. Acknowledged records
+                that this replica lacks are permanently lost. You must name the partitions.
 
         Returns:
-            How many partitions have another leader now.
+            The number of partitions whose leader changed.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic or partition.
-            NotEnoughReplicas: the preferred replica of a named partition is not in sync, or no replica is alive. Other
-                partitions may have a new leader all the same.
+            UnknownTopicOrPartition: A topic or partition does not exist.
+            NotEnoughReplicas: A named partition has no suitable replica. The leaders of other partitions may have
+                changed.
         """
         election = Election.of(partitions, unclean, self._topic)
         response = self._ask("elect_leaders", election.request, ElectLeadersResponse)
@@ -319,23 +342,25 @@ class AdminClient(AdminGroups):
         return int(response.moved)
 
     def reassign_partitions(self, assignment: ByPartition[Sequence[int] | None], throttle: int | None = None) -> None:
-        """Moves partitions to other replicas (KIP-455). Returns when the move has begun; `list_partition_reassignments`
-        shows it. New replicas copy the log; once they are in sync, replicas that are not named any more delete theirs.
-        A reassignment that is already under way is replaced.
+        """Starts moving partitions to other brokers, and returns without waiting for the move (KIP-455).
+
+        The new replicas copy the log from the leader. When they are in sync, the removed replicas delete their data. A
+        new reassignment of a partition replaces one that is in progress. Use `list_partition_reassignments` to follow
+        the progress.
 
         Args:
-            assignment: {(topic, partition) or TopicPartition: broker ids, the preferred leader first}; more or fewer
-                than it had change its replication factor. None: what is under way is cancelled, the replicas stay.
-            throttle: bytes a second at which each replica actor that leads feeds replicas that are being added, for all
-                reassignments under way; None: no limit, but a call that only cancels leaves the limit as it is.
+            assignment: A dict from partition to broker ids, with the preferred leader first. A list of a different
+                length changes the replication factor. `None` cancels the partition's reassignment.
+            throttle: The maximum rate at which each leader process sends data to new replicas, in bytes per second. It
+                applies to all reassignments in progress. `None` removes the limit, unless the call only cancels
+                reassignments.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic or partition.
-            InvalidReplicaAssignment: a broker stands twice, does not exist or is not alive.
-            NoReassignmentInProgress: nothing to cancel.
-            ConfigError: fewer replicas than the topic's own min.insync.replicas; a malformed argument.
-            NotEnoughReplicas: none of the replicas that would be left is in sync. Other partitions may have been
-                reassigned.
+            UnknownTopicOrPartition: A topic or partition does not exist.
+            InvalidReplicaAssignment: A broker is listed twice, does not exist, or is offline.
+            NoReassignmentInProgress: There is no reassignment to cancel.
+            ConfigError: There would be fewer replicas than the topic's `min.insync.replicas`.
+            NotEnoughReplicas: None of the remaining replicas is in sync. Other partitions may have been reassigned.
         """
         request = reassign_request(assignment, throttle, self._topic)
         response = self._ask("reassign_partitions", request, ReassignPartitionsResponse)
@@ -344,7 +369,7 @@ class AdminClient(AdminGroups):
             raise first_error(failed, [r.name for r in response.results if not r.error], "reassigned")
 
     def list_partition_reassignments(self) -> dict[TopicPartition, PartitionReassignment]:
-        """The partitions that are being given other replicas now."""
+        """Returns the reassignments that are in progress."""
         return reassignments(self._metadata())
 
     # --- how it asks -----------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The consumer: reads topics from any position, as messages or as Arrow tables."""
+"""The `Consumer` class."""
 
 from __future__ import annotations
 
@@ -45,25 +45,25 @@ __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
 
 class Consumer(Commits):
-    """Reads records of topics or partitions, in the order of their offsets in each partition.
+    """Reads records from topics, as messages or as Arrow tables.
 
-    With a `group_id`, the members of the group share the partitions of the topics they subscribe to, and reading
-    continues at the group's committed offsets. Without one, the consumer reads every partition. Only one thread at a
-    time may use a consumer. It fetches inside the calls, which return as soon as there is data. A background thread
-    sends heartbeats to the group, however long the work between two calls takes.
+    The consumer returns the records of each partition in offset order. Without a `group.id`, it reads all partitions of
+    its topics. With a `group.id`, it shares the partitions with the other members of the group and resumes from the
+    group's committed offsets (KIP-848). A background thread sends the heartbeats, so a slow consumer is not removed
+    from its group.
 
-        with Consumer("clicks", auto_offset_reset="earliest") as consumer:
-            for message in consumer:
-                print(message.offset, message.value)
+    A consumer is not thread-safe. Use it in a `with` block or call `close`.
 
     Args:
-        *topics: names and "^patterns" to subscribe to; settings as a dict may stand among them.
-        stop_at: "latest": iteration ends at the end of each partition as of its start; None: it never ends.
-        **settings: Kafka's names with underscores, such as auto_offset_reset="earliest".
+        *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
+            a dict of settings by their dotted Kafka names.
+        stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
+            loop started. With `None`, the loop waits for new records.
+        **settings: Consumer settings as keyword arguments, such as `auto_offset_reset="earliest"`.
 
     Raises:
-        ConfigError: a setting is unknown, malformed, or not built yet.
-        UnknownTopicOrPartition: a topic does not exist; the message has the command that creates it.
+        ConfigError: A setting is unknown, is invalid, or contradicts another setting.
+        UnknownTopicOrPartition: A topic does not exist.
     """
 
     def __init__(
@@ -105,25 +105,26 @@ class Consumer(Commits):
         on_revoke: Callback | None = None,
         on_lost: Callback | None = None,
     ) -> None:
-        """Reads all partitions of these topics, in place of what was read before; with a group, its share of them.
+        """Subscribes to topics, replacing the previous subscription or assignment.
 
-        A member of a group is given its partitions inside `poll`, and reads on from the group's committed offsets. A
-        second subscription of a member replaces the first in place: topics that are in both are read on. Without a
-        group, every partition begins again as `auto.offset.reset` says.
+        A group member receives its partitions during `poll`. If it subscribes again, it keeps its positions in the
+        topics that are in both subscriptions. A consumer without a group starts every partition according to
+        `auto.offset.reset`.
 
-        Topics and partitions that appear later are found when metadata is refreshed (`metadata.max.age.ms`) and read
-        from their beginning.
+        The consumer discovers new topics and partitions when it refreshes its metadata (`metadata.max.age.ms`).
+
+        Each callback runs inside `poll` as `callback(consumer, partitions)`. It receives only the partitions that were
+        added or removed. `unsubscribe` and `close` also run `on_revoke` or `on_lost`.
 
         Args:
-            topics: a name, a "^pattern", or a list of these.
-            on_assign, on_revoke, on_lost: called inside `poll` as f(consumer, partitions), with only the partitions
-                that were added or taken away. on_assign may move them (`seek`). on_revoke may still commit for them;
-                with `enable.auto.commit`, what was handed out is committed before. on_lost: the topic was deleted, or
-                other members may have the partitions by now: nothing can be committed. Without on_lost, on_revoke is
-                called instead. `unsubscribe` and `close` call on_revoke or on_lost, too.
+            topics: A topic name, a regular expression that starts with `^`, or a list of these.
+            on_assign: Called when partitions are added. It may call `seek`.
+            on_revoke: Called before partitions are removed. It may still commit offsets for them.
+            on_lost: Called when partitions were removed without notice, because the session expired or the topic was
+                deleted. It cannot commit offsets for them. The default is `on_revoke`.
 
         Raises:
-            UnknownTopicOrPartition: a topic does not exist (a pattern may match nothing).
+            UnknownTopicOrPartition: A named topic does not exist. A regular expression may match no topic.
         """
         with self._guard:
             self._reader.let_go()
@@ -132,33 +133,33 @@ class Consumer(Commits):
             self._fix_latest()
 
     def subscription(self) -> list[str]:
-        """The topics and patterns subscribed to."""
+        """Returns the subscribed topic names and regular expressions."""
         with self._guard:
             found = self._assignment.subscription
             return [] if found is None else [*found.names, *(pattern.pattern for pattern in found.patterns)]
 
     def unsubscribe(self) -> None:
-        """Stops reading: calls on_revoke, and leaves the group. A member that the group has refused may subscribe again
-        afterwards."""
+        """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later."""
         with self._guard:
             self._reader.let_go()
             self._assignment.clear()
             self._engine.perform()
 
     def assign(self, partitions: Iterable[Partition] | Partition) -> None:
-        """Reads these partitions, each from its `offset`, in place of what was read before.
+        """Reads the given partitions, replacing the previous subscription or assignment.
 
-        A partition without an offset keeps its position if it was assigned; else it begins where the group has
-        committed, if there is a group, and otherwise as `auto.offset.reset` says. A consumer that is assigned
-        partitions by hand is not a member of its group, and can commit only while the group has no members. Inside an
-        on_assign callback, `assign` only moves the positions of the partitions just assigned.
+        Each partition starts at its `offset`. Without an offset, it keeps its current position. If it has none, it
+        starts at the group's committed offset, or according to `auto.offset.reset`.
 
-        While no broker answers, topics that are known from before are assigned all the same, and `poll` goes on when
-        brokers are back.
+        A consumer with manually assigned partitions is not a member of its group. It can commit offsets only while the
+        group has no members. Inside an `on_assign` callback, this method only sets the positions.
+
+        Args:
+            partitions: One `TopicPartition` or a list of them.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic or partition.
-            BrokerNotAvailable: no broker has answered in `request.timeout.ms`, and a topic is new to this consumer.
+            UnknownTopicOrPartition: A topic or partition does not exist.
+            BrokerNotAvailable: The metadata of a new topic could not be fetched within `request.timeout.ms`.
         """
         with self._guard:
             wanted = topic_partitions(partitions)
@@ -172,10 +173,10 @@ class Consumer(Commits):
             self._fix_latest(*([COMMITTED] if self._config.auto_offset_reset == "latest" else []))
 
     def unassign(self, partitions: Iterable[Partition] | Partition | None = None) -> None:
-        """Stops reading these partitions; None: all, which is `unsubscribe`.
+        """Stops reading the given partitions. Without an argument, it is the same as `unsubscribe`.
 
         Raises:
-            ConfigError: partitions were given, but the consumer is a member of a group, which decides what it reads.
+            ConfigError: Partitions were given, but the group manages this consumer's assignment.
         """
         with self._guard:
             self._reader.let_go()
@@ -186,25 +187,29 @@ class Consumer(Commits):
             self._engine.perform()
 
     def assignment(self) -> list[TopicPartition]:
-        """The partitions read, in order."""
+        """Returns the partitions that are assigned to this consumer, sorted."""
         with self._guard:
             return [TopicPartition(*key) for key in sorted(self._machine.cursors)]
 
     # --- reading -----------------------------------------------------------------------------------------------
 
     def poll(self, timeout: float | None = 1.0) -> Message | None:
-        """The next record, as soon as there is one.
+        """Returns the next record, or `None` if no record arrives within the timeout.
+
+        An unavailable leader or coordinator is not an error. The consumer reconnects automatically, and
+        `repr(consumer)` shows the state of its group membership.
 
         Args:
-            timeout: seconds to wait; 0: do not; None or negative: for ever.
+            timeout: The maximum time to wait, in seconds. 0 does not wait. `None` or a negative value waits
+                indefinitely.
 
         Raises:
-            OffsetOutOfRange, CorruptRecord: the partition stays where it is until it is moved with `seek`.
-            UnknownTopicOrPartition: a topic was deleted.
-            FencedInstance: another consumer has joined with our `group.instance.id`.
-            GroupMaxSizeReached: the group has as many members as `group.max.size` allows.
-            RayQueueError: see `rayqueue.errors`. A leader or coordinator that is away is no error: `poll` waits for it
-                (`repr(consumer)` says for what it waits).
+            OffsetOutOfRange: The position is outside the log, and `auto.offset.reset` is `none`. Call `seek` to
+                continue.
+            CorruptRecord: No replica has a valid copy of the next batch. Call `seek` to skip it.
+            UnknownTopicOrPartition: A topic was deleted.
+            FencedInstance: Another consumer joined with the same `group.instance.id`.
+            GroupMaxSizeReached: The group already has `group.max.size` members.
         """
         guard = self._guard
         if not guard.acquire(False):
@@ -217,9 +222,16 @@ class Consumer(Commits):
             guard.release()
 
     def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
-        """Up to `num_messages` records (None: `max.poll.records`), as soon as there are any; [] if there are none.
+        """Returns a list of records as soon as at least one is available.
 
-        Raises: as `poll`; records that came before a damaged one are handed out first.
+        It raises the same errors as `poll`. Records that precede an error are returned first.
+
+        Args:
+            num_messages: The maximum number of records. The default is `max.poll.records`.
+            timeout: The maximum time to wait for the first record, in seconds. `None` waits indefinitely.
+
+        Returns:
+            The records. The list is empty if the timeout expired.
         """
         with self._guard:
             count = self._config.max_poll_records if num_messages is None else positive(num_messages, "num_messages")
@@ -228,28 +240,31 @@ class Consumer(Commits):
     def consume_arrow(
         self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
-        """The available records as an Arrow table, as soon as there are any; an empty table (never None) if there are
-        none.
+        """Returns the available records as an Arrow table as soon as at least one is available.
 
-        One call gives one schema: default topics together, a typed topic apart from others. Values are not copied:
-        on the host that holds the replica they lie in the mapped segment files. Deserializers are not applied.
+        The data is not copied, and deserializers are not applied. One table contains records of only one schema, so
+        different typed topics come in separate tables. This method raises the same errors as `poll`.
 
         Args:
-            max_records: at most so many; None: what is there, about 8 MB at most.
-            columns: those wanted, in this order; others are not read.
+            max_records: The maximum number of rows. By default the table is limited to about 8 MB.
+            timeout: The maximum time to wait for the first record, in seconds. `None` waits indefinitely.
+            columns: The columns to return, in this order. Other columns are not decoded.
 
         Returns:
-            topic (string), partition (int32), offset (int64), timestamp (timestamp[ms, UTC]), then key (binary),
-            headers (map<string, binary>), value (binary), or the columns of the typed topic.
+            A table that is empty if the timeout expired. Its columns are `topic` (string), `partition` (int32),
+                `offset` (int64) and `timestamp` (timestamp[ms, UTC]). For an untyped topic, they are followed by `key`
+                (binary), `headers` (map of string to binary) and `value` (binary). For a typed topic, they are followed
+                by the topic's columns.
 
-        Raises: as `poll`; SchemaMismatch: the topic has no such column.
+        Raises:
+            SchemaMismatch: The topic does not have one of the requested columns.
         """
         with self._guard:
             count = None if max_records is None else positive(max_records, "max_records")
             return self._reader.table(count, timeout_of(timeout), column_names(columns))
 
     def __iter__(self) -> Iterator[Message]:
-        """All records from the position on; with stop_at="latest" up to the end as of now."""
+        """Yields records from the current position. The loop ends only if the consumer has `stop_at="latest"`."""
         with self._guard:
             until = self._freeze(self._stop_at)
         try:
@@ -269,13 +284,15 @@ class Consumer(Commits):
         max_records: int | None = None,
         stop_at: Literal["latest"] | ByPartition[int] | None = None,
     ) -> Iterator[Any]:
-        """Tables (or pandas DataFrames) as by `consume_arrow`, none of them empty.
-
-        In a DataFrame, whole numbers and truth values with nulls among them have pandas' nullable dtypes.
+        """Yields non-empty tables with the same columns as `consume_arrow`.
 
         Args:
-            stop_at: as the consumer's own, which it overrides; or {partition: offset}, one for each partition assigned:
-                nothing at or above it is read.
+            format: `"arrow"` for `pyarrow.Table`, or `"pandas"` for `pandas.DataFrame`. In a DataFrame, integer and
+                boolean columns that contain nulls have pandas' nullable dtypes.
+            columns: The columns to return, in this order. Other columns are not decoded.
+            max_records: The maximum number of rows in each table.
+            stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
+                assigned partition.
         """
         if format not in ("arrow", "pandas"):
             raise ConfigError(f"format is 'arrow' or 'pandas', not {format!r}")
@@ -297,7 +314,7 @@ class Consumer(Commits):
             self._thaw(until is not None)
 
     def _frame_of(self, table: pa.Table) -> Any:
-        """A table as a DataFrame; what pandas cannot take was not handed out."""
+        """Converts a table to a DataFrame. If that fails, it rewinds the consumer so that no record is skipped."""
         try:
             return frame_of(table)
         except Exception:
@@ -325,10 +342,10 @@ class Consumer(Commits):
     # --- the end -----------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Commits (with `enable.auto.commit`), calls on_revoke, leaves the group, and ends all connections.
+        """Commits the positions if `enable.auto.commit` is set, runs `on_revoke`, leaves the group and disconnects.
 
-        A `with` block that ends with an error does not commit the records handed out last, even after a `seek` beyond
-        them; what `commit` has committed of them stays so. Closing again does nothing.
+        If a `with` block ends with an exception, the records from the last call are not committed, so the group
+        processes them again. Further calls to `close` have no effect.
         """
         if self._guard.closed:
             return

@@ -1,7 +1,7 @@
-"""The exception tree. Every error a user can see is a `RayQueueError`; `retriable` says whether trying again can help.
+"""The exceptions that rayqueue raises.
 
-Names follow Kafka's error codes. Errors travel between processes as (class name, message), so they are picklable and
-made from one string.
+Every exception is a subclass of `RayQueueError`. The names follow Kafka's error codes. Exceptions are sent between
+processes as a class name and a message, so each class can be constructed from one string.
 """
 
 from __future__ import annotations
@@ -10,88 +10,88 @@ from typing import ClassVar
 
 
 class RayQueueError(Exception):
-    """Root of all errors.
+    """The base class of all rayqueue exceptions.
 
     Attributes:
-        retriable: whether the same call may succeed later without any change.
+        retriable: Whether the same call may succeed if you retry it later.
     """
 
     retriable: ClassVar[bool] = False
 
 
 class ConfigError(RayQueueError, ValueError):
-    """A setting is unknown, malformed, contradicts another, or is not built yet."""
+    """A setting or argument is unknown, is invalid, or contradicts another one."""
 
 
 class ClusterNotRunning(RayQueueError):
-    """There is no rayqueue cluster of that name in reach."""
+    """Ray is not running, or it has no rayqueue cluster with the given name."""
 
 
 class ClusterMismatch(RayQueueError):
-    """An address or a data directory belongs to another cluster, broker or incarnation."""
+    """An address or a data directory belongs to a different cluster, broker or process."""
 
 
 class ProcessReplaced(ClusterMismatch):
-    """Another process is registered in the place of this one, which must end: nothing of it is taken any more."""
+    """A newer process has registered in place of this one, which must exit. This error is internal to the cluster."""
 
 
 class AuthenticationError(RayQueueError):
-    """The token is missing or wrong."""
+    """The cluster's token is missing or wrong."""
 
 
 class ProtocolError(RayQueueError):
-    """The peer speaks another version, or sent bytes that are not a message of ours."""
+    """The peer uses a different protocol version or sent a malformed message."""
 
 
 class UnknownTopicOrPartition(RayQueueError):
-    """No such topic, or the topic has no such partition."""
+    """The topic or the partition does not exist."""
 
 
 class TopicAlreadyExists(RayQueueError):
-    """A topic of that name exists."""
+    """A topic with this name already exists."""
 
 
 class InvalidTopic(RayQueueError, ValueError):
-    """The name is not `[a-zA-Z0-9._-]{1,249}`, is `.` or `..`, or is reserved."""
+    """The topic name is reserved or does not match `[a-zA-Z0-9._-]{1,249}`."""
 
 
 class InvalidPartitions(RayQueueError, ValueError):
-    """The number of partitions is below one, below the present one, or above the limit."""
+    """The number of partitions is below 1, is not an increase, or exceeds `max.partitions`."""
 
 
 class InvalidReplicationFactor(RayQueueError, ValueError):
-    """The replication factor is below one or above the number of brokers."""
+    """The replication factor is below 1 or above the number of brokers."""
 
 
 class InvalidReplicaAssignment(RayQueueError, ValueError):
-    """The replicas asked for are no brokers, stand twice, or are not alive."""
+    """A broker in a replica list is listed twice, does not exist, or is offline."""
 
 
 class NoReassignmentInProgress(RayQueueError):
-    """The partition is not being given other replicas, so there is nothing to cancel."""
+    """The partition has no reassignment to cancel."""
 
 
 class RecordTooLarge(RayQueueError, ValueError):
-    """A record is larger than the topic's `max.message.bytes`."""
+    """A record exceeds the topic's `max.message.bytes`."""
 
 
 class InvalidRecord(RayQueueError, ValueError):
-    """A record cannot stand in this topic: one without a key, where the topic is compacted."""
+    """The topic does not accept the record. For example, a compacted topic rejects records without a key."""
 
 
 class SchemaMismatch(RayQueueError, ValueError):
-    """The data does not fit the topic's Arrow schema."""
+    """The data does not match the topic's Arrow schema."""
 
 
 class SerializationError(RayQueueError, TypeError):
-    """A key or value is neither bytes nor str, and no serializer takes it."""
+    """A key or value could not be serialized or deserialized."""
 
 
 class CorruptRecord(RayQueueError):
-    """Bytes do not match their CRC32C, or are not an Arrow record batch.
+    """A batch failed its CRC32C check or is not a valid Arrow record batch.
 
     Attributes:
-        offset: where a partition cannot be read; None: not known, or it is no partition that is damaged.
+        offset: The offset at which the partition cannot be read, or `None` if it is unknown.
     """
 
     def __init__(self, *args: object, offset: int | None = None) -> None:
@@ -100,125 +100,125 @@ class CorruptRecord(RayQueueError):
 
 
 class OffsetOutOfRange(RayQueueError):
-    """The offset is before the log start or after the log end."""
+    """The offset is before the start or after the end of the log."""
 
 
 class NotEnoughReplicas(RayQueueError):
-    """Fewer replicas are in sync than `min.insync.replicas` asks."""
+    """Fewer than `min.insync.replicas` replicas are in sync. Retriable."""
 
     retriable = True
 
 
 class NotLeaderOrFollower(RayQueueError):
-    """The replica asked does not lead the partition (now)."""
+    """The request went to a replica that is not the partition's leader. Retriable."""
 
     retriable = True
 
 
 class FencedLeaderEpoch(RayQueueError):
-    """The caller's leader epoch is older than the partition's."""
+    """The request has an older leader epoch than the partition. Retriable."""
 
     retriable = True
 
 
 class UnknownMember(RayQueueError):
-    """The consumer group does not know this member."""
+    """The consumer is not a member of the group, for example because its session expired."""
 
 
 class StaleMemberEpoch(RayQueueError):
-    """The member epoch is not the group's present one."""
+    """The request has an outdated member epoch (KIP-848)."""
 
 
 class FencedInstance(RayQueueError):
-    """Another member has joined under this `group.instance.id`; the newer one has it."""
+    """Another consumer joined the group with the same `group.instance.id` (KIP-345)."""
 
 
 class PartitionNotOwned(RayQueueError):
-    """A commit for a partition that the member does not hold, or no longer."""
+    """A member committed an offset for a partition that is not assigned to it."""
 
 
 class UnsupportedAssignor(RayQueueError, ValueError):
-    """There is no assignor of partitions of that name."""
+    """The requested partition assignor does not exist."""
 
 
 class InvalidGroup(RayQueueError, ValueError):
-    """The group id is empty, or too long."""
+    """The group id is empty or too long."""
 
 
 class GroupMaxSizeReached(RayQueueError):
-    """The group has as many members as `group.max.size` allows."""
+    """The group already has `group.max.size` members."""
 
 
 class GroupNotFound(RayQueueError):
-    """There is no group of that name: nobody ever joined it or committed in it."""
+    """The group does not exist. A group is created when a consumer joins it or commits an offset."""
 
 
 class GroupNotEmpty(RayQueueError):
-    """The group has members, so its offsets can not be changed or removed from outside."""
+    """The operation requires a group without members."""
 
 
 class GroupCoordinatorNotAvailable(RayQueueError):
-    """Nobody serves this group at the moment."""
+    """The group currently has no coordinator. Retriable."""
 
     retriable = True
 
 
 class NotGroupCoordinator(RayQueueError):
-    """This process does not serve that group, or not yet."""
+    """The request went to a process that is not the group's coordinator. Retriable."""
 
     retriable = True
 
 
 class OutOfOrderSequence(RayQueueError):
-    """A producer's sequence number does not follow the last one of its partition."""
+    """A batch's sequence number does not follow that of the producer's previous batch (KIP-98)."""
 
 
 class ProducerFenced(RayQueueError):
-    """A newer epoch of the same producer id has written."""
+    """A producer with the same id and a newer epoch has written to the partition."""
 
 
 class DeliveryTimeout(RayQueueError, TimeoutError):
-    """No ack came within `delivery.timeout.ms`; whether the records were written is not known."""
+    """No acknowledgement arrived within `delivery.timeout.ms`. The records may or may not have been written."""
 
 
 class WriteFailed(RayQueueError):
-    """A job that writes a dataset to a topic failed. What it wrote until then stays, and can be found.
+    """`write_topic` failed. The records that it had already written remain in the topic.
 
     Attributes:
-        write_id: the job's, for `rayqueue.written_by`.
+        write_id: The id to pass to `rayqueue.written_by` to find those records.
     """
 
     write_id: int = -1
 
 
 class RequestTimeout(RayQueueError, TimeoutError):
-    """A request was not answered in time."""
+    """No response arrived in time. Retriable."""
 
     retriable = True
 
 
 class BufferFull(RayQueueError):
-    """The producer's `buffer.memory` stayed full for `max.block.ms`."""
+    """The producer's buffer (`buffer.memory`) stayed full for `max.block.ms`. Retriable."""
 
     retriable = True
 
 
 class BrokerNotAvailable(RayQueueError):
-    """No broker of the cluster can be reached."""
+    """No broker could be reached. Retriable."""
 
     retriable = True
 
 
 class NotController(BrokerNotAvailable):
-    """The coordinator that was asked is not the active one; nothing was done."""
+    """The request went to a coordinator that is not active, and had no effect. Retriable."""
 
 
 class StorageError(RayQueueError):
-    """The disk failed, is full, or is locked by another process."""
+    """A disk failed or is full, or another process has locked the data directory."""
 
 
 class ArchiveMismatch(RayQueueError, ValueError):
-    """The files there are no archive of this topic, or do not fit each other."""
+    """The Parquet files belong to a different topic or are inconsistent with each other."""
 
 
 def _tree(root: type[RayQueueError]) -> dict[str, type[RayQueueError]]:
@@ -232,11 +232,11 @@ BY_NAME: dict[str, type[RayQueueError]] = _tree(RayQueueError)
 
 
 def __dir__() -> list[str]:
-    """The exceptions only, for completions."""
+    """Returns only the exception names, to keep tab completion short."""
     return sorted(BY_NAME)
 
 
 def from_wire(name: str, message: str) -> RayQueueError:
-    """The error that a peer sent by class name; one this version does not know becomes a plain `RayQueueError`."""
+    """Rebuilds an exception that a peer sent. An unknown class name becomes a plain `RayQueueError`."""
     kind = BY_NAME.get(name)
     return kind(message) if kind else RayQueueError(f"{name}: {message}")

@@ -1,4 +1,4 @@
-"""A record as a consumer hands it out."""
+"""The `Message` class, which represents one consumed record."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ _SHOWN = 60
 
 
 class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """One record. What is seldom asked for is read from the batch it came in when it is asked for.
+    """One record, as returned by a consumer.
 
-    A deserializer runs when `value` or `key` is first read, and raises SerializationError there; the next message is
-    not held up by it. A message kept keeps its batch in memory; pickled it stands alone.
+    The key and the value are deserialized when you first access them. If the deserializer fails, that access raises
+    `SerializationError`, and other messages are not affected.
+
+    A message keeps its whole batch in memory. A pickled message contains only its own record.
 
     Attributes:
-        topic: str. partition: int. offset: int.
-        timestamp: int, ms since the epoch. timestamp_type: 0 set by the producer, 1 by the log.
-        key: bytes or None, or what `key_deserializer` makes; on a typed topic the value of its key column.
-        value: bytes or None, or what `value_deserializer` makes; on a typed topic a dict of its columns.
-        headers: list of (str, bytes) pairs, [] where there are none.
-        leader_epoch: int, of the leader that wrote it.
+        key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a typed topic, the value of the key
+            column.
+        value: The value as `bytes` or `None`, or the result of `value.deserializer`. For a typed topic, a dict from
+            column name to value.
     """
 
     # A struct: millions a second are made, by C code. Rows and bytes do not point back at messages, so these are no
@@ -35,37 +35,37 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def topic(self) -> str:
-        """The topic's name."""
+        """The name of the topic."""
         return self._rows.topic  # type: ignore[no-any-return]
 
     @property
     def partition(self) -> int:
-        """The partition's number."""
+        """The partition number."""
         return self._rows.partition  # type: ignore[no-any-return]
 
     @property
     def offset(self) -> int:
-        """The offset in the partition."""
+        """The record's offset in the partition."""
         return self._rows.base_offset + self._row  # type: ignore[no-any-return]
 
     @property
     def timestamp(self) -> int:
-        """ms since the epoch."""
+        """The record's timestamp, in milliseconds since the epoch."""
         return self._rows.timestamps[self._row]  # type: ignore[no-any-return]
 
     @property
     def timestamp_type(self) -> int:
-        """TIMESTAMP_CREATE_TIME or TIMESTAMP_LOG_APPEND_TIME."""
+        """0 if the producer set the timestamp (`CreateTime`), or 1 if the leader set it (`LogAppendTime`)."""
         return self._rows.timestamp_type  # type: ignore[no-any-return]
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:
-        """The headers, in order."""
+        """The headers as `(name, value)` pairs, in the order in which they were produced."""
         return self._rows.headers[self._row]  # type: ignore[no-any-return]
 
     @property
     def leader_epoch(self) -> int:
-        """The epoch of the leader that wrote the record."""
+        """The epoch of the leader that appended the record (KIP-101)."""
         return self._rows.leader_epoch  # type: ignore[no-any-return]
 
     if not TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 
         @property
         def error(self) -> NoReturn:
-            """What code for confluent-kafka asks each message first."""
+            """Raises an `AttributeError` with advice for code that was written for confluent-kafka."""
             raise AttributeError(
                 "a Message has no error: poll() raises errors. Its parts are attributes: message.value, not "
                 "message.value()"
@@ -106,24 +106,16 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 
 
 class LazyMessage(Message, frozen=True, eq=False, gc=True):
-    """A message whose key and value are made when they are first read: of a typed topic, or by a deserializer."""
+    """A message whose key and value are computed on first access, for typed topics and deserializers."""
 
     @property  # type: ignore[misc]
     def key(self) -> Any:
-        """The key.
-
-        Raises:
-            SerializationError: the deserializer failed.
-        """
+        """The key. Raises `SerializationError` if the deserializer fails."""
         return self._rows.keys[self._row]
 
     @property  # type: ignore[misc]
     def value(self) -> Any:
-        """The value.
-
-        Raises:
-            SerializationError: the deserializer failed, or Python cannot hold a column's value (a year after 9999).
-        """
+        """The value. Raises `SerializationError` if the deserializer fails or Python cannot represent the value."""
         return self._rows.values[self._row]
 
 
@@ -142,7 +134,7 @@ def _content(message: Message) -> tuple[Any, ...]:
 
 
 class _Single:
-    """The rows of a message that stands alone."""
+    """Takes the place of the batch in an unpickled message."""
 
     def __init__(self, content: tuple[Any, ...]) -> None:
         self.topic, self.partition, self.base_offset, timestamp, self.timestamp_type = content[:5]

@@ -1,4 +1,4 @@
-"""The producer."""
+"""The `Producer` class."""
 
 from __future__ import annotations
 
@@ -38,17 +38,20 @@ _REFUSALS = (RecordTooLarge, SchemaMismatch, SerializationError)
 
 
 class Producer:
-    """Writes records to topics, from any process; idempotent and acked by all in-sync replicas unless told otherwise.
+    """Writes records to topics.
+
+    By default the producer is idempotent and waits for all in-sync replicas (`acks=all`). It retries failed requests
+    without creating duplicates or changing the order of records (KIP-98).
+
+    A producer is thread-safe. It connects when you produce the first record. Use it in a `with` block or call `close`,
+    so that buffered records are delivered before your program ends.
 
     Args:
-        config: settings by Kafka's dotted names, such as {"linger.ms": 5}.
-        **settings: the same as keyword arguments: linger_ms=5.
+        config: Producer settings by their dotted Kafka names, such as `{"linger.ms": 5}`.
+        **settings: The same settings as keyword arguments, such as `linger_ms=5`.
 
     Raises:
-        ConfigError: a setting is unknown, malformed, or contradicts another.
-
-    A producer is thread-safe, and connects when the first record is produced. Use it in a `with` block, or `close` it:
-    both wait until everything is delivered.
+        ConfigError: A setting is unknown, is invalid, or contradicts another setting.
     """
 
     def __init__(self, config: Mapping[str, Any] | None = None, **settings: Unpack[ProducerKeywords]) -> None:
@@ -76,26 +79,36 @@ class Producer:
         timestamp: int | datetime | None = None,
         on_delivery: OnDelivery | None = None,
     ) -> RecordFuture:
-        """Sends one record, in the background, as it is now: what was given may be changed once this has returned.
+        """Queues one record for sending and returns without waiting for the acknowledgement.
+
+        The producer copies the arguments, so you can modify them after the call returns. `send` is an alias of this
+        method.
 
         Args:
-            topic: the topic's name.
-            value: bytes, str (as UTF-8), None, or what `value_serializer` takes; on a typed topic a dict of columns.
-            key: bytes, str, None, or what `key_serializer` takes. Records of one key go to one partition, in order.
-            partition: the partition's number; None: the topic's partitioner, or the producer's own, chooses.
-            headers: pairs (or a dict) of str and bytes or str.
-            timestamp: ms since the epoch, or a datetime (a naive one is local time, as always in Python); None: now.
-            on_delivery: called as on_delivery(error or None, RecordMetadata) on a thread of the producer. After an
-                error the metadata's offset is -1.
+            topic: The name of the topic.
+            value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
+                `value.serializer` accepts. For a typed topic, a dict from column name to value.
+            key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
+                the same partition. A typed topic takes the key from its key column instead.
+            partition: The partition to write to. By default the partitioner chooses it.
+            headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`. Typed topics have no
+                headers.
+            timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time. The default
+                is the current time.
+            on_delivery: A function that the producer calls as `on_delivery(error, metadata)` on its callback thread.
+                `error` is `None` on success. After an error, `metadata.offset` is -1.
 
         Returns:
-            A future; its `result()` is the RecordMetadata, or raises.
+            A future for the record's `RecordMetadata`. Delivery errors are raised by its `result` method.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic (the message has the command that creates it) or partition.
-            RecordTooLarge, SerializationError, SchemaMismatch: the record cannot be taken; nothing was sent.
-            BufferFull: `buffer.memory` stayed full for `max.block.ms`.
-            BrokerNotAvailable, RequestTimeout: no broker told of the topic within `max.block.ms`.
+            UnknownTopicOrPartition: The topic or the partition does not exist.
+            RecordTooLarge: The record exceeds the topic's `max.message.bytes`.
+            SerializationError: The key or the value cannot be converted to bytes.
+            SchemaMismatch: The value does not match the schema of a typed topic.
+            BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
+            BrokerNotAvailable: No broker could be reached within `max.block.ms`.
+            RequestTimeout: The topic's metadata did not arrive within `max.block.ms`.
         """
         chunk: Chunk | None
         try:
@@ -222,31 +235,35 @@ class Producer:
     # --- tables ----------------------------------------------------------------------------------------------------
 
     def produce_batch(self, topic: str, data: Any, key_column: str | None = None) -> BatchFuture:
-        """Sends many records at once, as columns.
+        """Queues a table of records for sending and returns without waiting for the acknowledgements.
 
-        A DataFrame or a list may be changed once this has returned. Arrow data (also in a DataFrame) is not copied: the
-        memory under it, such as a NumPy array that a column was made of, must stay unchanged until the future is done.
+        Each row becomes one record. Rows with a key go to the key's partition. If no row has a key, the whole table
+        goes to one partition, and the next table goes to the next partition. Records from earlier calls stay ahead of
+        these rows.
+
+        The producer casts a column to the topic's type if no value changes, and rejects it otherwise. A timestamp
+        column without a time zone is taken as UTC. A naive `datetime` in a dict is taken as local time.
+
+        Arrow data is not copied. Do not modify the memory behind it, such as a NumPy array, until the future is done.
+        You can modify a list, or a DataFrame that is not backed by Arrow, as soon as the call returns.
 
         Args:
-            topic: the topic's name.
-            data: a pyarrow Table or RecordBatch, a pandas DataFrame, or a list of dicts. A typed topic has columns of
-                its own; any other takes `value` and optionally `key`, `headers`, `timestamp`. Columns `topic,
-                partition, offset, timestamp_type` are ignored. Values are cast where nothing is lost. A datetime
-                without a zone in a dict is local time, as in `produce`; a timestamp column without one, of a table or
-                DataFrame, is UTC. `value_serializer` and `key_serializer` are applied to the dicts' values and keys on
-                a topic that is not typed; text and bytes columns of a table are sent as they are, others refused then.
-            key_column: on a topic that is not typed, the column that holds the keys.
+            topic: The name of the topic.
+            data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, list of dicts, or any object with the
+                Arrow stream interface. For a typed topic, it has the topic's columns. For an untyped topic, it has a
+                `value` column and optionally `key`, `headers` and `timestamp`. The columns `topic`, `partition`,
+                `offset` and `timestamp_type` are ignored. Serializers apply only to a list of dicts.
+            key_column: For an untyped topic, the column to use as the key instead of `key`.
 
         Returns:
-            One future; its result is a list of (partition, base_offset, count). Without keys, all rows go to one
-            partition, the next in turn; with keys, each row goes to the partition of its key. Records produced before
-            this call stay before these rows.
+            One future for the whole table.
 
         Raises:
-            SchemaMismatch: a column is missing, unknown, or of a type that does not fit.
-            SerializationError: a serializer refused a value, or would be needed for a table; a timestamp as `produce`.
-            RecordTooLarge: a row is above `max.message.bytes`; nothing was sent.
-            UnknownTopicOrPartition, BufferFull: as `produce`.
+            SchemaMismatch: A column is missing, is unknown, or cannot be cast without loss.
+            SerializationError: A key, value or timestamp cannot be converted.
+            RecordTooLarge: A row exceeds the topic's `max.message.bytes`. No row was sent.
+            UnknownTopicOrPartition: The topic does not exist.
+            BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
         """
         pipeline = self._pipeline
         pipeline.check_open()
@@ -276,35 +293,32 @@ class Producer:
     # --- the rest --------------------------------------------------------------------------------------------------
 
     def flush(self, timeout: float | None = None) -> int:
-        """Sends everything now and waits for the acks, and for the callbacks.
+        """Sends all buffered records and waits for their acknowledgements and callbacks.
+
+        This method does not raise delivery errors. Check the futures, or use `on_delivery`.
 
         Args:
-            timeout: seconds; None or below 0: as long as it takes, which `delivery.timeout.ms` bounds.
+            timeout: The maximum time to wait, in seconds. With `None` or a negative value, the call waits until every
+                record has succeeded or failed, which takes at most `delivery.timeout.ms`.
 
         Returns:
-            How many records are still undelivered.
-
-        Raises:
-            ConfigError: the timeout is no number.
+            The number of records that are still in flight.
         """
         self._pipeline.cluster.check_process()
         return self._pipeline.flush(timeout_of(timeout))
 
     def poll(self, timeout: float = 0) -> int:
-        """Does nothing and returns 0: callbacks run by themselves. It is here for code written for confluent-kafka."""
+        """Returns 0 immediately. It exists for compatibility with confluent-kafka, where it runs the callbacks."""
         return 0
 
     def close(self, timeout: float | None = None) -> int:
-        """Flushes and ends the producer; a second call does nothing.
+        """Flushes the producer and closes its connections. Further calls have no effect.
 
         Args:
-            timeout: as `flush`.
+            timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.
 
         Returns:
-            How many records were not delivered within `timeout` seconds; their futures fail.
-
-        Raises:
-            ConfigError: the timeout is no number.
+            The number of records that were not delivered within the timeout. Their futures fail.
         """
         return self._pipeline.close(timeout_of(timeout))
 
@@ -315,7 +329,7 @@ class Producer:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Flushes and closes, after an exception too; after Ctrl-C it waits only a few seconds."""
+        """Flushes and closes the producer. After Ctrl-C, it waits at most three seconds for the flush."""
         interrupted = kind is not None and not issubclass(kind, Exception)
         self.close(_INTERRUPTED_FLUSH_S if interrupted else None)
 

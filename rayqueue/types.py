@@ -1,4 +1,4 @@
-"""Values of the public interface."""
+"""Small value types of the public API."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ TIMESTAMP_LOG_APPEND_TIME = 1
 
 
 class TopicPartition:
-    """A partition of a topic, with an offset where the call wants one.
+    """Identifies a partition, optionally with an offset.
 
-    Equality and hash look at topic and partition only, so it serves as a key.
+    Equality and the hash depend only on `topic` and `partition`. Wherever the API expects a `TopicPartition` without an
+    offset, you can also pass a `(topic, partition)` tuple.
 
     Attributes:
-        topic: the topic's name.
-        partition: its number, from 0.
-        offset: a position in the partition, or None.
-        metadata: text that is committed with the offset, or None.
-        leader_epoch: of the record before the offset, where it is known.
+        topic: The name of the topic.
+        partition: The partition number, starting at 0.
+        offset: An offset in the partition, `OFFSET_BEGINNING`, `OFFSET_END` or `None`.
+        metadata: A string that is committed together with the offset, or `None`.
+        leader_epoch: The leader epoch of the record before `offset`, or `None` if it is unknown (KIP-320).
     """
 
     __slots__ = ("leader_epoch", "metadata", "offset", "partition", "topic")
@@ -63,13 +64,13 @@ class TopicPartition:
 
 
 class RecordMetadata(NamedTuple):
-    """Where a record was written.
+    """The position at which a record was written.
 
     Attributes:
-        topic: the topic's name.
-        partition: the partition's number.
-        offset: the record's offset; -1 with acks=0, where nobody says.
-        timestamp: the record's timestamp, ms since the epoch.
+        topic: The name of the topic.
+        partition: The partition number.
+        offset: The record's offset. It is -1 with `acks=0`, because the leader sends no acknowledgement.
+        timestamp: The record's timestamp, in milliseconds since the epoch.
     """
 
     topic: str
@@ -79,7 +80,12 @@ class RecordMetadata(NamedTuple):
 
 
 class Watermarks(NamedTuple):
-    """The offsets between which a partition can be read: `low` (log start) up to, not including, `high`."""
+    """The range of offsets that can be read from a partition.
+
+    Attributes:
+        low: The first available offset (the log start offset).
+        high: The offset after the last committed record (the high watermark).
+    """
 
     low: int
     high: int

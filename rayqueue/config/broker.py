@@ -25,84 +25,162 @@ from rayqueue.errors import ConfigError
 DEFAULT_REPLICAS_MAX = 3
 
 BROKER_SETTINGS = table(
-    Setting("auto.create.topics.enable", False, boolean, "create a missing topic when it is first produced to"),
-    Setting("num.partitions", 1, integer(1, 100_000), "partitions of a topic that is created automatically"),
+    Setting(
+        "auto.create.topics.enable", False, boolean, "Whether producing to a topic that does not exist creates it."
+    ),
+    Setting("num.partitions", 1, integer(1, 100_000), "Number of partitions of an automatically created topic."),
     Setting(
         "default.replication.factor",
         None,
         optional(integer(1, 1000)),
-        "replicas of a topic when nobody says; None: as many as there are brokers, three at most",
+        "Replication factor of topics that do not specify one. If it is not set, it is the number of brokers, up to 3.",
     ),
-    Setting("log.retention.check.interval.ms", 5_000, integer(10), "how often retention looks at closed segments"),
     Setting(
-        "num.replica.actors", None, optional(integer(1, 256)), "replica actors a broker runs; None: about one a core"
+        "log.retention.check.interval.ms",
+        5_000,
+        integer(10),
+        "Interval at which retention and compaction check for work, in milliseconds.",
+    ),
+    Setting(
+        "num.replica.actors",
+        None,
+        optional(integer(1, 256)),
+        "Number of `PartitionReplica` actors for each broker. If it is not set, there is about one per CPU core.",
     ),
     Setting(
         "num.standby.replica.actors",
         1,
         integer(0, 256),
-        "processes a broker runs beside them, to take over at once from one that dies",
+        "Number of idle processes that each broker keeps ready to replace a failed replica actor.",
     ),
     Setting(
-        "listen.host", None, optional(text), "address to listen on; None: loopback on one machine, else the node's"
+        "listen.host",
+        None,
+        optional(text),
+        "Address that the servers listen on. If it is not set, it is the loopback address on a single machine, and "
+        "the node's address otherwise.",
     ),
-    Setting("advertised.host", None, optional(text), "the host clients are told; None: the one listened on"),
-    Setting("port", 0, integer(0, 65_535), "port of the first broker, others follow; 0: chosen once, then kept"),
-    Setting("token", None, optional(token), "the token clients need; None: made at start where one is needed"),
-    Setting("socket.request.max.bytes", 100 * 1024 * 1024, integer(1024), "largest produce request taken"),
-    Setting("max.in.flight.requests", 64, integer(1, 4096), "produce requests a stream may have unanswered"),
     Setting(
-        "queued.max.bytes", 256 * 1024 * 1024, integer(1 << 20), "bytes a replica actor holds before it stops reading"
+        "advertised.host",
+        None,
+        optional(text),
+        "Host that clients are told to connect to. If it is not set, it is the address that the servers listen on.",
     ),
-    Setting("fetch.max.bytes", 4 * 1024 * 1024, integer(1024), "bytes of one push to a consumer"),
-    Setting("producer.id.expiration.ms", 24 * 3600 * 1000, integer(1), "forget an idle producer's sequence after"),
-    Setting("replica.lag.time.max.ms", 10_000, integer(100), "a follower behind for so long leaves the ISR"),
-    Setting("replica.fetch.backoff.ms", 100, integer(1), "wait before a follower asks a leader again"),
-    Setting("auto.leader.rebalance.enable", True, boolean, "give partitions back to their preferred leaders by itself"),
     Setting(
-        "leader.imbalance.check.interval.seconds", 300, integer(1), "how often the balance of leaders is looked at"
+        "port",
+        0,
+        integer(0, 65_535),
+        "Port of broker 0. The ports of all other processes are derived from it. With 0, each process picks a free "
+        "port and keeps it across restarts.",
+    ),
+    Setting(
+        "token",
+        None,
+        optional(token),
+        "Access token that clients must present. If it is not set, the cluster generates one when it listens on a "
+        "network address.",
+    ),
+    Setting(
+        "socket.request.max.bytes",
+        100 * 1024 * 1024,
+        integer(1024),
+        "Maximum size of a produce request that a broker accepts, in bytes.",
+    ),
+    Setting(
+        "max.in.flight.requests",
+        64,
+        integer(1, 4096),
+        "Maximum number of unanswered produce requests on one connection.",
+    ),
+    Setting(
+        "queued.max.bytes",
+        256 * 1024 * 1024,
+        integer(1 << 20),
+        "Amount of unprocessed request data at which a replica actor stops reading from producers, in bytes.",
+    ),
+    Setting("fetch.max.bytes", 4 * 1024 * 1024, integer(1024), "Maximum size of one response to a consumer, in bytes."),
+    Setting(
+        "producer.id.expiration.ms",
+        24 * 3600 * 1000,
+        integer(1),
+        "Time after which a leader forgets an idle producer and no longer detects its duplicates, in milliseconds.",
+    ),
+    Setting(
+        "replica.lag.time.max.ms",
+        10_000,
+        integer(100),
+        "Time that a follower may lag before it is removed from the in-sync replicas, in milliseconds.",
+    ),
+    Setting(
+        "replica.fetch.backoff.ms",
+        100,
+        integer(1),
+        "Time that a follower waits before it retries a failed request to the leader, in milliseconds.",
+    ),
+    Setting(
+        "auto.leader.rebalance.enable",
+        True,
+        boolean,
+        "Whether leadership automatically returns to the preferred replicas.",
+    ),
+    Setting(
+        "leader.imbalance.check.interval.seconds",
+        300,
+        integer(1),
+        "Interval at which the coordinator checks the balance of leaders, in seconds.",
     ),
     Setting(
         "leader.imbalance.per.broker.percentage",
         10,
         integer(0, 100),
-        "partitions a broker was to lead and does not, in percent, above which it gets them back",
+        "Percentage of a broker's preferred partitions that other brokers may lead before leadership is moved back.",
     ),
     Setting(
-        "offsets.topic.num.partitions", 16, integer(1, 1000), "shards of the consumer groups, each with one coordinator"
+        "offsets.topic.num.partitions",
+        16,
+        integer(1, 1000),
+        "Number of partitions of `__consumer_offsets`, the topic that stores groups and their offsets.",
     ),
     Setting(
         "offsets.topic.replication.factor",
         None,
         optional(integer(1, 1000)),
-        "replicas of what is known of consumer groups; None: as default.replication.factor",
+        "Replication factor of `__consumer_offsets`. If it is not set, it follows `default.replication.factor`.",
     ),
     Setting(
-        "offsets.retention.minutes", 7 * 24 * 60, integer(1), "forget offsets of a group that is without members for"
+        "offsets.retention.minutes",
+        7 * 24 * 60,
+        integer(1),
+        "Time that the offsets of a group without members are kept, in minutes.",
     ),
-    Setting("offset.metadata.max.bytes", 4096, integer(0), "longest text committed with an offset"),
-    Setting("group.max.size", INT32_MAX, integer(1, INT32_MAX), "members a group takes; one more is refused"),
+    Setting(
+        "offset.metadata.max.bytes",
+        4096,
+        integer(0),
+        "Maximum size of the metadata string in an offset commit, in bytes.",
+    ),
+    Setting("group.max.size", INT32_MAX, integer(1, INT32_MAX), "Maximum number of members in a consumer group."),
     Setting(
         "group.disconnect.grace.ms",
         3_000,
         integer(-1),
-        "a member whose connection broke has so long to come back; one that is alive, and only cut off, reads on for "
-        "its session.timeout.ms beside those who have taken over; -1: its session.timeout.ms, and "
-        "nobody reads beside it",
+        "Time that a member has to reconnect before its partitions are reassigned, in milliseconds. A member that is "
+        "disconnected but still running may keep reading until its `session.timeout.ms`, so two members can process "
+        "the same records. With -1, the group waits for the session timeout, which prevents this.",
     ),
     Setting(
         "log.cleaner.dedupe.buffer.size",
         128 << 20,
         integer(1 << 20),
-        "bytes a replica actor uses for the keys of a log that it compacts",
+        "Memory for the key map of compaction in each replica actor, in bytes. Each key takes 64 bytes.",
     ),
     Setting(
         "log.cleaner.io.max.bytes.per.second",
         64 << 20,
         integer(1024),
-        "bytes a second that compaction reads and writes in a replica actor",
+        "Maximum rate at which compaction reads and writes in each replica actor, in bytes per second.",
     ),
-    Setting("max.partitions", 100_000, integer(1), "partitions the cluster takes"),
+    Setting("max.partitions", 100_000, integer(1), "Maximum number of partitions in the cluster."),
 )
 
 

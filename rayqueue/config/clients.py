@@ -51,16 +51,53 @@ _COMMON = (
         "bootstrap.servers",
         "auto",
         _addresses,
-        "host:port,... or a list of these; auto: the cluster's, found through Ray",
+        "Broker addresses for the initial connection, as `host:port,host:port` or a list. With `auto`, the client "
+        "finds the cluster through Ray.",
     ),
-    Setting("cluster", "default", _cluster_name, "name of the cluster that auto looks for"),
-    Setting("token", None, optional(token), "the cluster's token; None: RAYQUEUE_TOKEN, or Ray's"),
-    Setting("client.id", "rayqueue", text, "a name for the brokers' logs"),
-    Setting("request.timeout.ms", 10_000, integer(1, INT32_MAX), "how long one request may take"),
-    Setting("retry.backoff.ms", 20, integer(1, INT32_MAX), "first wait before a request is tried again"),
-    Setting("retry.backoff.max.ms", 500, integer(1, INT32_MAX), "longest wait between tries"),
-    Setting("metadata.max.age.ms", 300_000, integer(1, INT32_MAX), "metadata is asked again after"),
-    Setting("socket.connection.setup.timeout.ms", 5_000, integer(1, INT32_MAX), "how long connecting may take"),
+    Setting(
+        "cluster",
+        "default",
+        _cluster_name,
+        "Name of the cluster to find through Ray when `bootstrap.servers` is `auto`.",
+    ),
+    Setting(
+        "token",
+        None,
+        optional(token),
+        "The cluster's access token. If it is not set, the client reads `RAYQUEUE_TOKEN` or gets the token through "
+        "Ray.",
+    ),
+    Setting("client.id", "rayqueue", text, "Name that identifies this client in broker logs and group descriptions."),
+    Setting(
+        "request.timeout.ms",
+        10_000,
+        integer(1, INT32_MAX),
+        "Maximum time to wait for the response to a request, in milliseconds.",
+    ),
+    Setting(
+        "retry.backoff.ms",
+        20,
+        integer(1, INT32_MAX),
+        "Time to wait before the first retry of a failed request, in milliseconds.",
+    ),
+    Setting(
+        "retry.backoff.max.ms",
+        500,
+        integer(1, INT32_MAX),
+        "Maximum time to wait between retries, in milliseconds. The wait grows with each failure.",
+    ),
+    Setting(
+        "metadata.max.age.ms",
+        300_000,
+        integer(1, INT32_MAX),
+        "Interval at which the client refreshes its metadata to discover new topics and partitions, in milliseconds.",
+    ),
+    Setting(
+        "socket.connection.setup.timeout.ms",
+        5_000,
+        integer(1, INT32_MAX),
+        "Maximum time to wait for a new connection to be established, in milliseconds.",
+    ),
 )
 
 
@@ -107,35 +144,79 @@ def _partitioner(value: Any) -> Any:
 
 PRODUCER_SETTINGS = table(
     *_COMMON,
-    Setting("acks", -1, _acks, "0: none, 1: the leader's, all: every in-sync replica's"),
+    Setting(
+        "acks",
+        -1,
+        _acks,
+        "Acknowledgements that a write requires. `all` (or -1) waits for all in-sync replicas, 1 waits for the "
+        "leader only, and 0 does not wait.",
+    ),
     Setting(
         "enable.idempotence",
         None,
         optional(boolean),
-        "no duplicates, no reordering; None: with acks=all, unless retries or max.in.flight forbid it (then a warning)",
+        "Whether retries are guaranteed not to duplicate or reorder records. If it is not set, it is enabled when "
+        "`acks` is `all`, `retries` is above 0 and `max.in.flight` is at most 5.",
     ),
-    Setting("linger.ms", 0.0, number(0, 3_600_000), "wait so long for a batch to fill"),
-    Setting("batch.size", 256 * 1024, integer(1, 64 << 20), "bytes of a partition's batch"),
-    Setting("max.request.size", 2 << 20, integer(1024, 64 << 20), "bytes of one request to a replica actor"),
-    Setting("buffer.memory", 64 << 20, integer(1024), "bytes of records waiting; then produce blocks"),
     Setting(
-        "max.block.ms", 60_000, integer(0, INT32_MAX), "how long produce waits for room in the buffer, and for metadata"
+        "linger.ms",
+        0.0,
+        number(0, 3_600_000),
+        "Time to wait for more records before sending a batch that is not full, in milliseconds.",
+    ),
+    Setting("batch.size", 256 * 1024, integer(1, 64 << 20), "Target size of a batch for one partition, in bytes."),
+    Setting("max.request.size", 2 << 20, integer(1024, 64 << 20), "Maximum size of one produce request, in bytes."),
+    Setting(
+        "buffer.memory",
+        64 << 20,
+        integer(1024),
+        "Maximum total size of unacknowledged records, in bytes. `produce` blocks while the buffer is full.",
+    ),
+    Setting(
+        "max.block.ms",
+        60_000,
+        integer(0, INT32_MAX),
+        "Maximum time that `produce` waits for buffer space or topic metadata, in milliseconds.",
     ),
     Setting(
         "delivery.timeout.ms",
         120_000,
         integer(1, INT32_MAX),
-        "how long a record may be on its way; not below linger.ms",
+        "Maximum time to deliver a record, including all retries, in milliseconds. It must be at least `linger.ms`.",
     ),
-    Setting("retries", INT32_MAX, integer(0, INT32_MAX), "how often a batch is sent again"),
-    Setting("max.in.flight", 5, integer(1, 64), "unanswered requests a replica actor; at most 5 when idempotent"),
-    Setting("compression.type", "none", one_of("none", "lz4", "zstd"), "of batches, where the topic leaves it to us"),
+    Setting("retries", INT32_MAX, integer(0, INT32_MAX), "Maximum number of times that a failed batch is sent again."),
     Setting(
-        "partitioner", None, optional(_partitioner), "instead of the topic's: a name, or f(key, partitions) -> int"
+        "max.in.flight",
+        5,
+        integer(1, 64),
+        "Maximum number of unacknowledged requests on one connection. An idempotent producer allows at most 5.",
     ),
-    Setting("value.serializer", None, anything, "f(value) -> bytes, 'json' or 'utf-8'"),
-    Setting("key.serializer", None, anything, "f(key) -> bytes, 'json' or 'utf-8'"),
-    Setting("transactional.id", None, anything, "", later="transactions are not built yet"),
+    Setting(
+        "compression.type",
+        "none",
+        one_of("none", "lz4", "zstd"),
+        "Compression codec for batches. It applies if the topic's `compression.type` is `producer`.",
+    ),
+    Setting(
+        "partitioner",
+        None,
+        optional(_partitioner),
+        "Overrides the topic's `partitioner`. It can also be a function `f(key, partition_count)` that returns a "
+        "partition number.",
+    ),
+    Setting(
+        "value.serializer",
+        None,
+        anything,
+        "Converts values to bytes. It is `json`, `utf-8`, or a function that returns bytes.",
+    ),
+    Setting(
+        "key.serializer",
+        None,
+        anything,
+        "Converts keys to bytes. It is `json`, `utf-8`, or a function that returns bytes.",
+    ),
+    Setting("transactional.id", None, anything, "", later="rayqueue does not support transactions"),
 )
 
 CONSUMER_SETTINGS = table(
@@ -144,54 +225,114 @@ CONSUMER_SETTINGS = table(
         "auto.offset.reset",
         "latest",
         _offset_reset,
-        "where to start without an offset: earliest, latest, none (an error), or by_duration:P1DT2H (KIP-1106; also a "
-        "timedelta): at the first record that is no older",
+        "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of "
+        "the log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that "
+        "far in the past (KIP-1106).",
     ),
-    Setting("max.poll.records", 500, integer(1), "records that iteration takes at a time"),
-    Setting("fetch.min.bytes", 1, integer(1, 1 << 30), "wait for so many bytes"),
-    Setting("fetch.max.wait.ms", 500, integer(0, INT32_MAX), "but no longer than"),
-    Setting("fetch.max.bytes", 32 << 20, integer(1024), "bytes prefetched from one replica actor"),
-    Setting("max.partition.fetch.bytes", 8 << 20, integer(1024), "bytes prefetched of one partition"),
-    Setting("check.crcs", True, boolean, "check each batch's CRC32C"),
-    Setting("mapped.reads", True, boolean, "map segments that lie on this host"),
-    Setting("value.deserializer", None, anything, "f(bytes) -> value, 'json' or 'utf-8'"),
-    Setting("key.deserializer", None, anything, "f(bytes) -> key, 'json' or 'utf-8'"),
-    Setting("group.id", None, optional(_group_id), "the group that shares the partitions; none: it stands alone"),
+    Setting(
+        "max.poll.records",
+        500,
+        integer(1),
+        "Maximum number of records that `consume` returns by default, and that a loop fetches at a time.",
+    ),
+    Setting(
+        "fetch.min.bytes",
+        1,
+        integer(1, 1 << 30),
+        "Amount of data that a broker collects before it sends records to the consumer, in bytes.",
+    ),
+    Setting(
+        "fetch.max.wait.ms", 500, integer(0, INT32_MAX), "Maximum time to wait for `fetch.min.bytes`, in milliseconds."
+    ),
+    Setting(
+        "fetch.max.bytes",
+        32 << 20,
+        integer(1024),
+        "Maximum amount of data to prefetch from one replica actor, in bytes.",
+    ),
+    Setting(
+        "max.partition.fetch.bytes",
+        8 << 20,
+        integer(1024),
+        "Maximum amount of data to prefetch from one partition, in bytes.",
+    ),
+    Setting("check.crcs", True, boolean, "Whether to verify the CRC32C checksum of each batch."),
+    Setting(
+        "mapped.reads",
+        True,
+        boolean,
+        "Whether to memory-map the segment files of a replica on the same host instead of reading over a socket.",
+    ),
+    Setting(
+        "value.deserializer",
+        None,
+        anything,
+        "Converts values from bytes. It is `json`, `utf-8`, or a function that takes bytes.",
+    ),
+    Setting(
+        "key.deserializer",
+        None,
+        anything,
+        "Converts keys from bytes. It is `json`, `utf-8`, or a function that takes bytes.",
+    ),
+    Setting(
+        "group.id",
+        None,
+        optional(_group_id),
+        "The consumer group to join. Without a group, the consumer reads all partitions and cannot commit offsets.",
+    ),
     Setting(
         "group.instance.id",
         None,
         optional(_group_id),
-        "a name of its own in the group: a member that returns under it within its session finds its partitions kept",
+        "Unique name that makes the consumer a static member (KIP-345). A static member that restarts within "
+        "`session.timeout.ms` keeps its partitions.",
     ),
     Setting(
         "enable.auto.commit",
         True,
         boolean,
-        "commit what was handed out before the last poll, each auto.commit.interval.ms, and on revoke and close",
+        "Whether to commit the offsets of returned records automatically. The consumer commits at the start of a "
+        "later poll, before it gives up a partition, and when it closes.",
     ),
-    Setting("auto.commit.interval.ms", 5_000, integer(1, INT32_MAX), "how often"),
+    Setting(
+        "auto.commit.interval.ms", 5_000, integer(1, INT32_MAX), "Interval between automatic commits, in milliseconds."
+    ),
     Setting(
         "session.timeout.ms",
         45_000,
         integer(100, INT32_MAX),
-        "a member not heard of for so long is out of its group; one that is cut off reads on for so long, though "
-        "others may have its partitions after group.disconnect.grace.ms; not below 3 heartbeat.interval.ms",
+        "Time without a heartbeat after which the group removes a member, in milliseconds. A member whose connection "
+        "closes is removed sooner, after the broker's `group.disconnect.grace.ms`.",
     ),
-    Setting("heartbeat.interval.ms", 3_000, integer(10, INT32_MAX), "the member's thread says that it lives"),
-    Setting("max.poll.interval.ms", 300_000, integer(1, INT32_MAX), "time between polls that is worth a warning"),
+    Setting(
+        "heartbeat.interval.ms",
+        3_000,
+        integer(10, INT32_MAX),
+        "Interval between heartbeats to the group coordinator, in milliseconds. It must be at most a third of "
+        "`session.timeout.ms`.",
+    ),
+    Setting(
+        "max.poll.interval.ms",
+        300_000,
+        integer(1, INT32_MAX),
+        "Time between polls after which `max.poll.interval.action` applies, in milliseconds.",
+    ),
     Setting(
         "max.poll.interval.action",
         "warn",
         one_of("warn", "leave"),
-        "what follows: warn (it stays a member, and is warned of with its lag), or leave the group until the next poll",
+        "What happens when `max.poll.interval.ms` is exceeded. `warn` logs a warning and keeps the partitions. "
+        "`leave` leaves the group until the next poll, as Kafka does.",
     ),
     Setting(
         "partition.assignment",
         "uniform",
         one_of("uniform", "range"),
-        "how the group shares partitions: uniform (balanced, and moved as little as can be), or range (by topic)",
+        "How the group assigns partitions. `uniform` balances all partitions and moves as few as possible. `range` "
+        "gives each member the same partition numbers in every topic.",
     ),
-    Setting("isolation.level", "read_uncommitted", text, "", later="transactions are not built yet"),
+    Setting("isolation.level", "read_uncommitted", text, "", later="rayqueue does not support transactions"),
 )
 
 _OF_GROUPS = (

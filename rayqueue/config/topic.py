@@ -36,55 +36,121 @@ def _policy(value: Any) -> str:
 
 
 TOPIC_SETTINGS = table(
-    Setting("retention.ms", 7 * 24 * 3600 * 1000, _limit, "delete segments older than this; -1: never"),
-    Setting("retention.bytes", -1, _limit, "delete segments beyond so many bytes a partition; -1: no limit"),
-    Setting("retention.records", -1, _limit, "delete segments beyond so many records a partition; -1: no limit"),
-    Setting("cleanup.policy", "delete", _policy, "delete: retention; compact: of each key the newest; or both"),
-    Setting("segment.bytes", 1 << 30, integer(1024, INT32_MAX), "roll a segment at this size"),
-    Setting("segment.ms", 7 * 24 * 3600 * 1000, integer(1), "roll a segment at this age"),
+    Setting(
+        "retention.ms",
+        7 * 24 * 3600 * 1000,
+        _limit,
+        "Age of its newest record at which a segment is deleted, in milliseconds. -1 means no limit.",
+    ),
+    Setting(
+        "retention.bytes",
+        -1,
+        _limit,
+        "Size of a partition above which its oldest segments are deleted, in bytes. -1 means no limit.",
+    ),
+    Setting(
+        "retention.records",
+        -1,
+        _limit,
+        "Number of records in a partition above which its oldest segments are deleted. -1 means no limit.",
+    ),
+    Setting(
+        "cleanup.policy",
+        "delete",
+        _policy,
+        "How old records are removed. `delete` applies the retention limits, `compact` keeps the newest record of "
+        "each key, and `compact,delete` does both.",
+    ),
+    Setting(
+        "segment.bytes", 1 << 30, integer(1024, INT32_MAX), "Size at which the log starts a new segment, in bytes."
+    ),
+    Setting(
+        "segment.ms", 7 * 24 * 3600 * 1000, integer(1), "Age at which the log starts a new segment, in milliseconds."
+    ),
     Setting(
         "min.insync.replicas",
         1,
         integer(1, 1000),
-        "replicas an acks=all append needs; where nobody says, one fewer than the topic has, but 1 at least",
+        "Minimum number of in-sync replicas for a write with `acks=all`. If it is not set, a topic with several "
+        "replicas uses its replication factor minus 1.",
     ),
-    Setting("max.message.bytes", 1024 * 1024, integer(1, 512 * 1024 * 1024), "largest record; batches are split"),
+    Setting(
+        "max.message.bytes",
+        1024 * 1024,
+        integer(1, 512 * 1024 * 1024),
+        "Maximum size of one record, in bytes. Larger batches are split automatically.",
+    ),
     Setting(
         "delete.retention.ms",
         24 * 3600 * 1000,
         integer(0),
-        "how long tombstones (null values) stay once they have been compacted",
+        "Time that a compacted topic keeps a tombstone (a record with a null value), in milliseconds.",
     ),
-    Setting("min.compaction.lag.ms", 0, integer(0), "records younger than this are not compacted"),
-    Setting("max.compaction.lag.ms", INT64_MAX, integer(1), "records older than this are compacted at once"),
+    Setting(
+        "min.compaction.lag.ms",
+        0,
+        integer(0),
+        "Minimum age of a record before compaction can remove it, in milliseconds.",
+    ),
+    Setting(
+        "max.compaction.lag.ms",
+        INT64_MAX,
+        integer(1),
+        "Age of an uncompacted record at which compaction starts regardless of the dirty ratio, in milliseconds.",
+    ),
     Setting(
         "min.cleanable.dirty.ratio",
         0.5,
         number(0, 1),
-        "compact once this part of the log has not been compacted",
+        "Fraction of the log that must be uncompacted before compaction starts.",
     ),
-    Setting("flush.messages", INT64_MAX, integer(1), "fsync each so many records; 1: before the ack"),
-    Setting("flush.ms", INT64_MAX, integer(0), "fsync at the latest so long after an append"),
+    Setting(
+        "flush.messages",
+        INT64_MAX,
+        integer(1),
+        "Number of records after which the log is flushed to disk (fsync). With 1, every write is flushed before it "
+        "is acknowledged.",
+    ),
+    Setting(
+        "flush.ms",
+        INT64_MAX,
+        integer(0),
+        "Maximum time between an append and the next flush to disk (fsync), in milliseconds.",
+    ),
     Setting(
         "compression.type",
         "producer",
         one_of("producer", "none", "lz4", "zstd"),
-        "how batches are stored; producer: as the producer chose",
+        "Compression codec of stored batches. `producer` keeps the codec that the producer chose.",
     ),
     Setting(
         "message.timestamp.type",
         "CreateTime",
         one_of("CreateTime", "LogAppendTime"),
-        "the producer's time or the log's",
+        "Source of record timestamps. `CreateTime` uses the producer's timestamp, and `LogAppendTime` uses the "
+        "leader's clock.",
     ),
-    Setting("unclean.leader.election.enable", False, boolean, "let a replica lead that may lack acked records"),
+    Setting(
+        "unclean.leader.election.enable",
+        False,
+        boolean,
+        "Whether an out-of-sync replica can become the leader when no other replica is available. This can lose "
+        "acknowledged records.",
+    ),
     Setting(
         "partitioner",
         "default",
         one_of(*PARTITIONERS),
-        "default: keyed records by hash, unkeyed round robin",
+        "How records are routed to partitions. `default` hashes the key and spreads records without a key round "
+        "robin. `sticky` sends those in whole batches instead, and `hash` sends them all to one partition. "
+        "`round_robin` ignores keys.",
     ),
-    Setting("partition.by", "", text, "the column of a typed topic whose hash routes a record"),
+    Setting(
+        "partition.by",
+        "",
+        text,
+        "Column of a typed topic that is hashed to choose the partition, instead of the key column.",
+    ),
 )
 
 

@@ -46,27 +46,30 @@ def write_topic(
     concurrency: int | None = None,
     **settings: Any,
 ) -> TopicWrite:
-    """Writes a dataset's rows to a topic, each exactly once.
+    """Writes the rows of a Ray dataset to a topic.
 
-    A task that Ray runs again, or twice at the same time, writes no row twice. That rests on what Ray's retries rest on
-    anyway: the task's rows are the same ones in the same order. Rows with a key go to the key's partition, those of a
-    task in order; rows without one go in stripes over all partitions.
+    Each row is written exactly once, even if Ray retries a task. This requires that a retried task produces the same
+    rows in the same order. Rows with a key go to the key's partition, in the order of their task. Rows without a key
+    are spread over all partitions.
 
     Args:
-        dataset: its rows as for `Producer.produce_batch`: the columns of a typed topic, else `value` and optionally
-            `key`, `headers`, `timestamp`.
-        topic: its name.
-        key_column: on a topic that is not typed, the column that holds the keys.
-        producer_config: settings of the tasks' producers, such as {"compression.type": "zstd"}.
-        ray_remote_args, concurrency: as for `ray.data.Dataset.write_datasink`.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        dataset: The dataset. Its columns must be those that `Producer.produce_batch` expects.
+        topic: The name of the topic.
+        key_column: For an untyped topic, the column to use as the key instead of `key`.
+        producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`.
+        ray_remote_args: Options for the write tasks, as in `ray.data.Dataset.write_datasink`.
+        concurrency: The maximum number of concurrent write tasks.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
+
+    Returns:
+        The id of the write, and the number and the offsets of the records.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic.
-        SchemaMismatch: a column is missing, unknown, or of a type that does not fit. Where the dataset's schema is not
-            known before it is computed, the tasks find that out, and it is a WriteFailed.
-        WriteFailed: the job failed, or nobody could say where its records are. It names the write id;
-            `rayqueue.written_by` finds what was written until then.
+        UnknownTopicOrPartition: The topic does not exist.
+        SchemaMismatch: The dataset's schema does not match the topic. If the schema is not known in advance, the tasks
+            detect the mismatch and the call raises `WriteFailed`.
+        WriteFailed: The job failed. Pass the exception's `write_id` to `written_by` to find the records that were
+            written.
     """
     if not isinstance(dataset, Dataset):
         raise ConfigError(

@@ -49,29 +49,34 @@ def read_topic(
     concurrency: int | None = None,
     **options: Any,
 ) -> ray.data.Dataset:
-    """The records of a topic between two positions, as of now, as a dataset.
+    """Creates a Ray dataset from a range of a topic.
 
-    Positions become offsets here, once: however often the dataset is run, and whichever of its tasks run again, it has
-    the same rows. `count()`, `schema()` and `size_bytes()` run nothing. Tasks run on nodes that have a replica, and map
-    its files.
+    The range is resolved to offsets during this call. The dataset therefore has the same rows every time it executes,
+    and does not include records that arrive later. `count()`, `schema()` and `size_bytes()` do not start any tasks.
+    Read tasks prefer nodes that have a replica, where they memory-map the segment files.
 
     Args:
-        topic: its name, or the `TopicRange` to read.
-        start_offset, end_offset, group_id: see `topic_range`.
-        columns: those wanted, in this order; others are not decoded. `Dataset.select_columns` does as well. None: of a
-            typed topic `topic`, `partition`, `offset`, `timestamp` and its own, else those of `ray.data.read_kafka`.
-        on_missing: records that retention has taken, now or when a task comes to them: "error", or "earliest", to
-            leave them out.
-        override_num_blocks, concurrency: as of every `ray.data.read_...`: how many tasks there are, and run at a time.
-        **options: others of theirs (`num_cpus`, `memory`, `label_selector`, ...: `ray.data.read_datasource`), and
-            settings of a Consumer (`cluster`, `bootstrap_servers`, `token`, `mapped_reads`, ...). Who says where tasks
-            are to run (`label_selector`, or a `scheduling_strategy`) is not overruled.
+        topic: The name of a topic, or a `TopicRange`.
+        start_offset: The first record to read. See `topic_range` for the accepted values.
+        end_offset: The first record not to read. See `topic_range` for the accepted values.
+        columns: The columns to return, in this order. Other columns are not decoded. The default for a typed topic is
+            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. The default for an untyped topic is the
+            columns of `ray.data.read_kafka`.
+        group_id: The consumer group that the position `"committed"` refers to.
+        on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
+            `"earliest"` skips the deleted records.
+        override_num_blocks: The number of read tasks. By default each task reads at least 32 MB.
+        concurrency: The maximum number of concurrent read tasks.
+        **options: Options of `ray.data.read_datasource`, such as `num_cpus` and `label_selector`, and consumer
+            settings, such as `cluster` and `token`. Your own placement options replace the preference for replica
+            nodes.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic or partition, or the range is of one that is gone.
-        SchemaMismatch: there is no such column.
-        OffsetOutOfRange: records of the range were deleted, or are not there yet.
-        ConfigError: a position is none, or a setting is unknown.
+        UnknownTopicOrPartition: The topic or a partition does not exist, or the `TopicRange` belongs to a deleted
+            topic.
+        SchemaMismatch: The topic does not have one of the requested columns.
+        OffsetOutOfRange: Part of the range was deleted or has not been written yet.
+        ConfigError: A position or a setting is invalid.
     """
     if not ray.is_initialized():
         ray.init()  # as every `ray.data.read_...` does

@@ -34,12 +34,13 @@ _FOOTERS_AT_ONCE = 16
 
 
 class TopicLoad(NamedTuple):
-    """What `from_parquet` has done.
+    """The result of `from_parquet`.
 
     Attributes:
-        files: paths of those read, in order. records: how many they hold.
-        deleted: how many of these an earlier call had written, and retention or `delete_records` has taken since. They
-            were not written again: another `load_id` does that.
+        files: The paths of the files that were read, in order.
+        records: The number of rows in those files.
+        deleted: The number of rows that an earlier call wrote and that have since been deleted from the topic. They are
+            not written again unless you use a different `load_id`.
     """
 
     files: list[str]
@@ -60,32 +61,30 @@ def from_parquet(
 ) -> TopicLoad:
     """Writes the rows of Parquet files to a topic.
 
-    What `to_parquet` wrote goes back to the partitions it came from, in the same order, with keys, headers and
-    timestamps; its offsets are new. Other files' rows go where their keys belong, in the order of the files' names.
-    Columns of the topic that a file lacks may stand in its path, as in `day=2026-01-31/part-0.parquet`.
+    The records of an archive from `to_parquet` return to their original partitions, in their original order, with their
+    keys, headers and timestamps. They get new offsets. Other Parquet files are read in the order of their names, and
+    their rows are partitioned by key. A column may come from the path, as in `day=2026-01-31/part-0.parquet`.
 
-    It can be stopped and run again, and writes no row twice: the leaders remember how far each file has come, for
-    `producer.id.expiration.ms` (a day) after its last row. An archive's file is known by what it holds, another one
-    by its path, size and time: leave them alone until all is done, and the topic's partitions and partitioner, too.
-    More files may come.
+    You can repeat an interrupted call without creating duplicates, within `producer.id.expiration.ms` (one day by
+    default). Until the load is complete, do not change the files, the number of partitions or the partitioner. You may
+    add files.
 
     Args:
-        path: a file, or a directory with all below it; or a URI such as s3://bucket/directory.
-        topic: its name. Its columns are those of the files, as for `Producer.produce_batch`.
-        key_column: on a topic that is not typed, the column that holds the keys.
-        load_id: rows are written once for each: give another one to have them in the topic twice, or again after they
-            were deleted.
-        threads: of an archive, partitions written at a time.
-        producer_config: settings of the producers, such as {"compression.type": "zstd"}.
-        filesystem: where `path` is; None: as the path says.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        path: A file, a directory to read recursively, or a URI such as `s3://bucket/directory`.
+        topic: The name of the topic. The files must have the columns that `Producer.produce_batch` expects.
+        key_column: For an untyped topic, the column to use as the key instead of `key`.
+        load_id: The scope of deduplication. Use a different id to write the same rows again.
+        threads: The number of partitions of an archive to write concurrently.
+        producer_config: Settings for the producers, such as `{"compression.type": "zstd"}`.
+        filesystem: The file system of `path`. By default it is inferred from the path.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic, or it has fewer partitions than the archive.
-        SchemaMismatch: a file's columns do not fit the topic; nothing was written.
-        ArchiveMismatch: it is no Parquet file, or there are archives of several topics, or files that overlap; or the
-            topic is compacted, and has another number of partitions than the archived one had.
-        OSError: the file system refuses, or there is nothing.
+        UnknownTopicOrPartition: The topic does not exist, or has fewer partitions than the archive.
+        SchemaMismatch: A file's columns do not match the topic. No row was written.
+        ArchiveMismatch: A file is not in Parquet format, or the files overlap or belong to several topics. It is also
+            raised if the topic is compacted and its number of partitions differs from the archive's.
+        OSError: The path does not exist or cannot be read.
     """
     with connected(settings) as (client, connection):
         info = client.topic(topic, refresh=True)

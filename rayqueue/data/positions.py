@@ -38,24 +38,33 @@ def topic_range(
     on_missing: OnMissing = "error",
     **settings: Any,
 ) -> TopicRange:
-    """The records of a topic between two positions, as of now: a value that can be saved and read again.
+    """Resolves two positions in a topic to offsets, and returns them as a `TopicRange` that you can save and read.
+
+    A position is one of these values:
+
+    | Position | Meaning |
+    |---|---|
+    | An `int` | That offset in every partition. |
+    | `"earliest"`, `"latest"` | The current start or end of each partition. |
+    | A `datetime` | The first record at or after that time. A naive `datetime` is in local time. |
+    | A `pandas.Timestamp` | The same, but a naive value is in UTC. |
+    | `"committed"` | The committed offset of `group_id`, or the start if there is none. |
+    | A dict | One of the values above for each partition number. |
 
     Args:
-        topic: its name.
-        start_offset: the first record. An offset (of every partition), "earliest", "latest", a datetime (the first
-            record at or after it; a naive one is local time, pandas' is UTC), "committed" (where `group_id` goes on;
-            "earliest" where it has committed nothing), or {partition: one of these}: then other partitions are left
-            out.
-        end_offset: likewise, the first record that is not part of it. An offset beyond the end means the end. In a
-            mapping of its own, partitions that are not named end at "latest".
-        group_id: whose committed offsets are meant.
-        on_missing: a start that retention has taken: "error", or "earliest", to begin with what there is.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        topic: The name of the topic.
+        start_offset: The position of the first record. With a dict, the range contains only the listed partitions.
+        end_offset: The position after the last record. An offset beyond the end means the end. With a dict, the
+            partitions that are not listed end at `"latest"`.
+        group_id: The consumer group that `"committed"` refers to.
+        on_missing: What to do if retention has deleted the start. `"error"` raises `OffsetOutOfRange`, and `"earliest"`
+            starts at the first available record.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic or partition.
-        OffsetOutOfRange: records from the start on were deleted, or there is no such offset yet.
-        ConfigError: a position is none, or "committed" has no group.
+        UnknownTopicOrPartition: The topic or a partition does not exist.
+        OffsetOutOfRange: The start was deleted or has not been written yet.
+        ConfigError: A position is invalid, or is `"committed"` without a `group_id`.
     """
     check_on_missing(on_missing)
     with connected(settings) as (client, connection):

@@ -36,35 +36,36 @@ def stream_topic(
     ray_remote_args: Mapping[str, Any] | None = None,
     **settings: Any,
 ) -> TopicStream[Any]:
-    """An endless topic as a sequence of bounded datasets, none of them empty::
+    """Reads a topic continuously as a sequence of bounded, non-empty Ray datasets.
 
-        for ds in rayqueue.stream_topic("events", group_id="etl", trigger=30.0):
-            ds.map_batches(clean).write_parquet("events/")
+    The stream commits the offsets of a dataset when your loop requests the next one. Datasets are lazy, so you must
+    execute each one inside the loop. After a `break`, an exception or a crash, the group receives the last dataset
+    again, with the same offsets. Call `TopicStream.stop` to commit the current dataset and end the loop.
 
-    The offsets of a dataset are committed when the loop asks for the next one. So consume it inside the loop. A
-    `break`, an error or a crash commits nothing of the last one: it comes again, with the same records, when the group
-    goes on. To end after a dataset and have it committed, call `stop()` on the stream. Streams of one group share the
-    partitions, and take over from each other.
+    Streams with the same `group_id` share the topic's partitions.
 
     Args:
-        topic: its name.
-        group_id: the consumer group that remembers how far the stream has come.
-        trigger: when a dataset is made of what has come: seconds (or a timedelta) from the beginning of one to that of
-            the next; {"records": 100_000}, as soon as there are so many; {"seconds": 30, "records": 100_000}, whichever
-            comes first; or "available_now", for what there is now, after which the loop ends.
-        columns: as of `read_topic`.
-        max_records: of a dataset. A backlog comes in several, without waiting in between.
-        auto_offset_reset: where the group begins with partitions of which it has committed nothing.
-        on_missing: records that retention has taken before the stream came to them: "error", or "earliest", to go on
-            with what there is.
-        override_num_blocks, concurrency, ray_remote_args: as of `read_topic`.
-        **settings: of a Consumer: `cluster`, `bootstrap_servers`, `token`, `group_instance_id`, ...
+        topic: The name of the topic.
+        group_id: The consumer group that stores the stream's progress.
+        trigger: When to create the next dataset. A number of seconds or a `timedelta` sets an interval. `{"records":
+            n}` waits for `n` records. `{"seconds": s, "records": n}` waits for whichever comes first. `"available_now"`
+            reads the records that exist now and then ends the loop.
+        columns: The columns to return, as in `read_topic`.
+        max_records: The maximum number of records in a dataset. A larger backlog is split into several datasets, with
+            no wait between them.
+        auto_offset_reset: Where to start in partitions without a committed offset.
+        on_missing: What to do if retention deletes unread records. `"error"` raises `OffsetOutOfRange`, and
+            `"earliest"` skips them.
+        override_num_blocks: The number of read tasks for each dataset.
+        concurrency: The maximum number of concurrent read tasks.
+        ray_remote_args: Options for the read tasks.
+        **settings: Consumer settings, such as `cluster`, `token` and `group_instance_id`.
 
     Raises:
-        ConfigError: the trigger is none, or a setting is unknown.
-        UnknownTopicOrPartition: there is no such topic; also from the loop, when it is deleted.
-        SchemaMismatch: there is no such column.
-        OffsetOutOfRange: from the loop: records are missing, see on_missing.
+        ConfigError: The trigger or a setting is invalid.
+        UnknownTopicOrPartition: The topic does not exist. The loop raises this error if the topic is deleted.
+        SchemaMismatch: The topic does not have one of the requested columns.
+        OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
     from rayqueue.data.datasource import read_topic  # imports Ray, which a stream's other parts do without
 
@@ -95,15 +96,11 @@ def stream_topic(
 
 
 class TopicStream(Generic[T]):
-    """What a `for` loop over a stream runs through. Each loop joins the group, and leaves it however it ends.
-
-    Args:
-        join: a member of the group.
-        read: makes a dataset of a range.
+    """The iterable that `stream_topic` returns. Each loop over it joins the group, and leaves the group when it ends.
 
     Attributes:
-        range: the `TopicRange` of the dataset that was handed out last, or None. One that failed or was cut short
-            comes again with the same range: name by it what you write, and nothing is there twice.
+        range: The `TopicRange` of the most recent dataset, or `None` before the first one. A repeated dataset has the
+            same range, so you can use `range.digest` to name its output.
     """
 
     def __init__(self, join: Callable[[], RangeConsumer], read: Callable[[TopicRange], T]) -> None:
@@ -129,8 +126,11 @@ class TopicStream(Generic[T]):
             self._consumer = None
 
     def stop(self) -> None:
-        """Ends the loop when the present dataset is done, which is committed; a loop that is yet to begin gives none.
-        For any thread, and signal handlers."""
+        """Ends the loop after the current dataset, and commits that dataset.
+
+        You can call this method from any thread or from a signal handler. If the loop has not started, it yields
+        nothing.
+        """
         self._stopped = True
         consumer = self._consumer
         if consumer is not None:

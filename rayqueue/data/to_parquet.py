@@ -28,12 +28,12 @@ _ROW_GROUP_BYTES = 64 << 20
 
 
 class TopicArchive(NamedTuple):
-    """What `to_parquet` has done.
+    """The result of `to_parquet`.
 
     Attributes:
-        files: names of those written by this call, by partition and offset.
-        records: how many are in them.
-        archived: what the directory holds by now, also from earlier calls.
+        files: The names of the files that this call wrote, sorted by partition and offset.
+        records: The number of records in those files.
+        archived: All offsets that the directory now contains, including those from earlier calls.
     """
 
     files: list[str]
@@ -53,27 +53,31 @@ def to_parquet(
     filesystem: fs.FileSystem | None = None,
     **settings: Any,
 ) -> TopicArchive:
-    """Writes a topic's records to Parquet files, but for those that are there already.
+    """Copies a topic to Parquet files, skipping the records that the directory already contains.
 
-    It can be stopped and run again, also by two at once. Each file has consecutive offsets of one partition and appears
-    when it is whole. Files have the columns of `Consumer.consume_arrow`; `from_parquet` takes them back into a topic.
+    Each file contains consecutive offsets of one partition, with the columns of `Consumer.consume_arrow`. A file
+    becomes visible only when it is complete, so you can interrupt and repeat the call. Concurrent calls are safe on a
+    local file system. Use `from_parquet` to restore the records.
 
     Args:
-        source: a topic's name: all that it has by now; or a `rayqueue.topic_range`.
-        path: a directory for this topic alone, made if need be; or a URI such as s3://bucket/directory.
-        max_records: records a file; None: as many as make `max_bytes`.
-        max_bytes: about how large a file may grow.
-        compression: as `pyarrow.parquet.ParquetWriter` takes it.
-        threads: partitions written at a time; each takes some 100 MB of memory.
-        on_missing: records that retention takes before they are read: "error", or "earliest", to leave them out.
-        filesystem: where `path` is; None: as the path says.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        source: The name of a topic, or a `TopicRange`.
+        path: A directory or a URI such as `s3://bucket/directory`. It is created if necessary, and must be used for
+            this topic only.
+        max_records: The maximum number of records in a file.
+        max_bytes: The approximate maximum size of a file, in bytes.
+        compression: The compression codec, as in `pyarrow.parquet.ParquetWriter`.
+        threads: The number of partitions to write concurrently. Each thread uses about 100 MB of memory.
+        on_missing: What to do if retention deletes records before they are read. `"error"` raises `OffsetOutOfRange`,
+            and `"earliest"` skips them.
+        filesystem: The file system of `path`. By default it is inferred from the path.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
-        ArchiveMismatch: the directory holds other files, or an older topic of that name.
-        OffsetOutOfRange: retention took records before they were read.
-        ConfigError: an argument is none. SchemaMismatch: Parquet has no such column type.
-        OSError: the file system refuses.
+        ArchiveMismatch: The directory contains other files, or the archive of an earlier topic with the same name.
+        OffsetOutOfRange: Retention deleted records before they were read.
+        SchemaMismatch: Parquet does not support the type of a column.
+        ConfigError: An argument is invalid.
+        OSError: The directory cannot be written.
     """
     check_on_missing(on_missing)
     limits = _Limits(

@@ -16,7 +16,7 @@ _FORMAT = 1
 
 
 class Slice(NamedTuple):
-    """Offsets [start, end) of one partition."""
+    """The offsets from `start` (inclusive) to `end` (exclusive) of one partition."""
 
     partition: int
     start: int
@@ -24,18 +24,16 @@ class Slice(NamedTuple):
 
 
 class TopicRange:
-    """Records of one topic, named by their offsets. Immutable, comparable, picklable.
+    """An immutable set of offsets in one topic. It can be compared, pickled and saved as JSON.
 
-    A log never changes what stands at an offset, so a range is the identity of the data: read again, it gives equal
-    tables, until retention takes the records (then OffsetOutOfRange). On a compacted topic later records may have
-    taken the place of some: it gives what is left.
+    The record at an offset never changes, so a range identifies a version of a dataset. Reading it returns the same
+    records until retention deletes them. On a compacted topic, it returns the records that remain.
 
     Attributes:
-        topic: its name.
-        topic_id: 32 hex digits; a topic that was deleted and created again is another one. "": of whichever topic has
-            that name.
-        intervals: {partition: ((start, end), ...)}: ascending, disjoint, none empty; partitions without records are
-            not in it.
+        topic: The name of the topic.
+        topic_id: The topic's id as 32 hexadecimal digits. `""` matches any topic with that name.
+        intervals: A mapping from partition number to sorted, disjoint `(start, end)` pairs. `end` is exclusive.
+            Partitions without offsets are omitted.
     """
 
     __slots__ = ("intervals", "topic", "topic_id")
@@ -45,10 +43,10 @@ class TopicRange:
     intervals: Mapping[int, tuple[Interval, ...]]
 
     def __init__(self, topic: str, intervals: Mapping[int, Iterable[Interval]], topic_id: str = "") -> None:
-        """Intervals may come in any order, touch or overlap.
+        """Creates a range. The intervals may be unsorted and may overlap.
 
         Raises:
-            ConfigError: an interval is none.
+            ConfigError: An interval is invalid.
         """
         merged = {partition: _merge(partition, given) for partition, given in sorted(intervals.items())}
         object.__setattr__(self, "topic", topic)
@@ -60,16 +58,16 @@ class TopicRange:
 
     @property
     def offsets(self) -> int:
-        """How many offsets there are: as many records, unless the topic is compacted."""
+        """The number of offsets. This is the number of records unless the topic is compacted."""
         return sum(end - start for _, start, end in self)
 
     @property
     def digest(self) -> str:
-        """16 hex digits, the same for equal ranges only: a name for what is made of the records."""
+        """A hash of the range as 16 hexadecimal digits, for naming output that is derived from these records."""
         return hashlib.blake2b(json.dumps(self.to_dict()).encode(), digest_size=8).hexdigest()
 
     def __iter__(self) -> Iterator[Slice]:
-        """The intervals, by partition and offset."""
+        """Yields each interval as `(partition, start, end)`, sorted by partition and offset."""
         for partition, intervals in self.intervals.items():
             for start, end in intervals:
                 yield Slice(partition, start, end)
@@ -78,11 +76,10 @@ class TopicRange:
         return bool(self.intervals)
 
     def __sub__(self, other: TopicRange) -> TopicRange:
-        """What is left without the other's records.
+        """Returns the offsets of this range that are not in `other`.
 
         Raises:
-            ConfigError: the other one is of another topic, or of one that had the name before: its offsets mean nothing
-                here.
+            ConfigError: `other` belongs to a different topic.
         """
         if self.topic != other.topic or (self.topic_id and other.topic_id and self.topic_id != other.topic_id):
             raise ConfigError(f"{other!r} cannot be taken out of {self!r}: it is of another topic")
@@ -93,7 +90,7 @@ class TopicRange:
         return TopicRange(self.topic, left, self.topic_id)
 
     def part(self, slices: Iterable[Slice]) -> TopicRange:
-        """These offsets of the same topic, whether or not they are in this range."""
+        """Returns a range of the same topic with the given offsets, which do not have to be in this range."""
         intervals: dict[int, list[Interval]] = {}
         for partition, start, end in slices:
             intervals.setdefault(partition, []).append((start, end))
@@ -116,16 +113,16 @@ class TopicRange:
     # --- saved -----------------------------------------------------------------------------------------------------
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values, for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         intervals = {str(partition): [list(one) for one in found] for partition, found in self.intervals.items()}
         return {"format": _FORMAT, "topic": self.topic, "topic_id": self.topic_id, "intervals": intervals}
 
     @classmethod
     def from_dict(cls, saved: Mapping[str, Any]) -> TopicRange:
-        """The range that `to_dict` made these values of.
+        """Creates a range from the result of `to_dict`.
 
         Raises:
-            ConfigError: they are no range's.
+            ConfigError: The dict does not describe a range.
         """
         try:
             if saved["format"] != _FORMAT:
@@ -138,7 +135,7 @@ class TopicRange:
             raise ConfigError(f"these are no values of a saved TopicRange: {error!r}") from error
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Writes the range to a file, as JSON; `load` reads it. The file is whole, or as it was."""
+        """Atomically writes the range to a JSON file."""
         beside = f"{os.fspath(path)}.new"
         with open(beside, "w", encoding="utf-8") as file:
             json.dump(self.to_dict(), file)
@@ -148,10 +145,11 @@ class TopicRange:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> TopicRange:
-        """The range in a file that `save` wrote.
+        """Reads a range from a file that `save` wrote.
 
         Raises:
-            OSError: there is no such file. ConfigError: it holds no range.
+            OSError: The file cannot be read.
+            ConfigError: The file does not contain a range.
         """
         with open(path, encoding="utf-8") as file:
             try:

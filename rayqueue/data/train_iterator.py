@@ -39,41 +39,39 @@ def train_iterator(  # size: each argument is described
     on_missing: OnMissing = "error",
     **settings: Any,
 ) -> TrainIterator:
-    """Batches of a range of records, for one of several training workers.
+    """Creates a resumable iterator over one training worker's share of a topic range.
 
-        for epoch in range(batches.epoch, 3):
-            for batch in batches:
-                ...
-                checkpoint["data"] = batches.state_dict()
-
-    Each rank reads a share of its own, in order, and all get the same number of batches, so that no collective waits
-    for one that has none left. What does not make another batch for every rank stays in the state, and is left out of
-    this pass: fewer records than there are ranks (16 times as many with `shuffle`), or with `drop_last` fewer than a
-    batch of each.
+    Every rank receives the same number of batches, so collective operations do not hang. To achieve this, each epoch
+    omits a small remainder. The remainder is less than `world_size` records, or 16 times that with `shuffle`. With
+    `drop_last`, it is less than one batch per rank.
 
     Args:
-        source: a `rayqueue.topic_range`, the same for all ranks; or a topic's name, for one worker alone: all it has.
-        batch_size: records a batch, of one rank. On a compacted topic offsets count, so a batch may have fewer
-            records, or none.
-        rank, world_size: which worker of how many. None: as Ray Train says, or RANK and WORLD_SIZE (`torchrun`), or
-            one worker alone.
-        columns: those of `Consumer.consume_arrow` that are wanted, in this order; others are not decoded.
-        format: "arrow": a Table; "pandas": a DataFrame; "numpy", "torch": {column: array}. Arrays may be read-only,
-            tensors are the worker's own. There are tensors of numbers, truth values, times (as int64) and fixed-size
-            lists of them.
-        collate: makes of a batch in that format what is handed out; it runs on the thread that reads ahead.
-        shuffle: reads pieces of some thousand records (of a small range, a 64th) in another order each pass, and makes
-            each batch of up to 16 of them. It takes a few milliseconds a piece.
-        seed: of that order; the same at all ranks.
-        drop_last: whole batches only.
-        prefetch: batches made ahead.
-        on_missing: records that retention has taken: "error" raises OffsetOutOfRange, "earliest" leaves them out.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        source: A `TopicRange`, which must be the same on all ranks. A single worker may pass a topic name.
+        batch_size: The number of records in each batch of one rank. On a compacted topic it counts offsets, so batches
+            may be smaller or empty.
+        rank: The rank of this worker. The default comes from Ray Train, or from the `RANK` environment variable, or is
+            0.
+        world_size: The number of workers. The default comes from Ray Train, or from the `WORLD_SIZE` environment
+            variable, or is 1.
+        columns: The columns to return, in this order. Other columns are not decoded.
+        format: `"arrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a dict from
+            column name to array. A scalar column has shape `(batch_size,)`, and a fixed-size list of length `n` has
+            shape `(batch_size, n)`. NumPy arrays may be read-only. Tensors support numbers, booleans and times (as
+            int64).
+        collate: A function that transforms each batch. It runs on the prefetch thread.
+        shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
+            thousand records and mixes up to 16 blocks in each batch.
+        seed: The seed of the shuffle. It must be the same on all ranks.
+        drop_last: Whether to omit a final batch that is smaller than `batch_size`.
+        prefetch: The number of batches to prepare in advance.
+        on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
+            `"earliest"` skips the deleted records.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
-        ConfigError: an argument is none; several workers are given a topic's name, whose end each would see elsewhere.
-        SchemaMismatch: there is no such column.
-        UnknownTopicOrPartition: there is no such topic, or it was deleted and created again since the range was made.
+        ConfigError: An argument is invalid, or `source` is a topic name and there are several workers.
+        SchemaMismatch: The topic does not have one of the requested columns.
+        UnknownTopicOrPartition: The topic does not exist, or was recreated after the range was resolved.
     """
     rank, world_size = this_worker(rank, world_size)
     if world_size > 1 and not isinstance(source, TopicRange):
@@ -117,13 +115,13 @@ def _look_up(
 
 
 class TrainIterator:
-    """What `rayqueue.train_iterator` returns: iterate over it, once for each pass over the data.
+    """The iterable that `train_iterator` returns. Loop over it once per epoch.
 
-    There is one position. A loop that was left goes on in the next one, where it was; a loop that came to its end ends
-    the pass, and the next one begins from the beginning. It may be closed, or just forgotten.
+    If you leave a loop early, the next loop continues from the same position. If a loop finishes, the next loop starts
+    a new epoch.
 
     Attributes:
-        epoch: passes that have come to their end.
+        epoch: The number of completed epochs.
     """
 
     def __init__(
@@ -143,14 +141,14 @@ class TrainIterator:
         self._step = 0  # batches of the plan that were handed out
 
     def __len__(self) -> int:
-        """Batches that this pass still has, the same at every rank."""
+        """Returns the number of batches that remain in this epoch. It is the same on every rank."""
         return self._plan.steps - self._step
 
     def __iter__(self) -> Iterator[Any]:
-        """The batches that this pass still has.
+        """Yields the remaining batches of this epoch.
 
-        Raises: as `Consumer.poll`, and what `collate` raises. The position stays after the last batch handed out, and
-            one can try again.
+        It raises the errors of `Consumer.poll` and of `collate`. After an error, a new loop continues after the last
+        batch that was yielded.
         """
         while len(self):
             try:
@@ -166,9 +164,10 @@ class TrainIterator:
         self._go_to(self._whole, self._whole, self.epoch + 1)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where training is: after the last batch handed out. Plain values for JSON, equal at all ranks.
+        """Returns the position after the last yielded batch, as a dict that can be serialized as JSON.
 
-        Ranks that have taken different numbers of batches have different states: ask for it between two steps.
+        The state is the same on all ranks if they have taken the same number of batches, so call this method between
+        training steps.
         """
         whole, left = self._whole.to_dict(), self._left().to_dict()
         return {"format": _FORMAT, "epoch": self.epoch, "whole": whole, "left": left}
@@ -177,12 +176,12 @@ class TrainIterator:
         return self._whole.part(self._plan.left_after(self._step))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Goes on where the run was that had this state, also with another number of ranks or another batch size.
+        """Resumes from the result of `state_dict`, even with a different number of workers or batch size.
 
-        The range is that of the state from now on.
+        The range in the state replaces the iterator's range.
 
         Raises:
-            ConfigError: it is no such state, or one of another topic.
+            ConfigError: The state is invalid or belongs to a different topic.
         """
         try:
             if state["format"] != _FORMAT:
@@ -196,7 +195,7 @@ class TrainIterator:
         self._go_to(whole, left, epoch)
 
     def close(self) -> None:
-        """Ends the thread that reads ahead, and its connections. Iteration begins them anew."""
+        """Stops the prefetch thread and closes its connections. A new loop starts them again."""
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
             ahead.close()

@@ -16,12 +16,12 @@ from rayqueue.protocol.messages.metadata import TopicInfo
 
 
 class TopicWrite(NamedTuple):
-    """What `write_topic` has written.
+    """The result of `write_topic`.
 
     Attributes:
-        write_id: the job's number: `rayqueue.written_by(topic, write_id)` finds its records again.
-        records: how many.
-        written: where they are.
+        write_id: The id of the write, for use with `written_by`.
+        records: The number of records that were written.
+        written: The offsets of those records.
     """
 
     write_id: int
@@ -30,20 +30,21 @@ class TopicWrite(NamedTuple):
 
 
 def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
-    """The records that a job of `write_topic` has written, also if it failed or still runs.
+    """Finds the records that one call of `write_topic` wrote, even if that call failed or is still running.
 
-    `topic_range(topic) - written_by(topic, write_id)` is the topic without them.
+    To read a topic without those records, use the range `topic_range(topic) - written_by(topic, write_id)`.
 
     Args:
-        topic: its name.
-        write_id: the number that `write_topic` gives, and logs.
-        **settings: `cluster`, `bootstrap_servers`, `token`, ...: see `rayqueue.AdminClient`.
+        topic: The name of the topic.
+        write_id: The id from `TopicWrite` or `WriteFailed`. `write_topic` also logs it when it starts.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Returns:
-        Their offsets; what retention or compaction has taken is not among them. Empty: there are none.
+        The offsets of the records, excluding those that retention or compaction has removed.
 
     Raises:
-        UnknownTopicOrPartition: there is no such topic. ConfigError: there cannot be such a write id.
+        UnknownTopicOrPartition: The topic does not exist.
+        ConfigError: The write id is invalid.
     """
     producers = producers_of(write_id)
     with connected(settings) as (client, _):

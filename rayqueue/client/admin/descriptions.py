@@ -1,4 +1,4 @@
-"""What an AdminClient takes and returns: plain values, printable, each with `to_dict` for JSON."""
+"""The arguments and results of `AdminClient`'s topic and cluster methods."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ INTERNAL_PREFIX = "__"
 
 @dataclass(frozen=True)
 class NewTopic:
-    """A topic to create; see `AdminClient.create_topic`."""
+    """A topic for `AdminClient.create_topics`. The fields are the arguments of `AdminClient.create_topic`."""
 
     name: str
     partitions: int = 1
@@ -25,20 +25,25 @@ class NewTopic:
 
 @dataclass(frozen=True)
 class PartitionDescription:
-    """A partition as it is now.
+    """The state of a partition. The offsets, `size` and `segments` are `None` if the leader did not respond.
 
     Attributes:
-        leader: broker id of the leader, -1 while there is none.
-        endpoint: "host:port" of the replica actor that leads it, "" while there is none.
-        replicas, isr: broker ids. elr: those not in sync that hold every acked record (KIP-966).
-        adding, removing: those of the replicas that a reassignment adds and will remove.
-        unclean_epoch: the last leader epoch that began with an unclean election, or -1.
-        start_offset: first offset that can be read; None when the leader did not answer.
-        end_offset: the next offset to be written (the high watermark); None when the leader did not answer.
-        size: bytes of its segments at the leader; None when the leader did not answer.
-        segments: how many those are.
-        path: the leader's directory, on the leader's node.
-        error: why the leader did not answer, or "".
+        partition: The partition number.
+        leader: The broker id of the leader, or -1 if there is no leader.
+        leader_epoch: A number that increases with every leader election.
+        replicas: The broker ids of all replicas, with the preferred leader first.
+        isr: The broker ids of the in-sync replicas.
+        endpoint: The `host:port` of the leader's process, or `""` if there is no leader.
+        start_offset: The first available offset.
+        end_offset: The offset after the last committed record (the high watermark).
+        size: The size of the leader's segments, in bytes.
+        segments: The number of segments on the leader.
+        path: The partition's directory on the leader's node.
+        error: The reason why the leader did not respond, or `""`.
+        adding: The replicas that a reassignment is adding.
+        removing: The replicas that a reassignment will remove.
+        elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
+        unclean_epoch: The last leader epoch that began with an unclean election, or -1.
     """
 
     partition: int
@@ -60,7 +65,7 @@ class PartitionDescription:
 
     @property
     def records(self) -> int | None:
-        """End minus start offset: the records, an upper bound if compacted; None when the leader did not answer."""
+        """The end offset minus the start offset, or `None`. A compacted partition may have fewer records."""
         if self.start_offset is None or self.end_offset is None:
             return None
         return self.end_offset - self.start_offset
@@ -68,14 +73,16 @@ class PartitionDescription:
 
 @dataclass(frozen=True)
 class TopicDescription:
-    """A topic and its partitions as they are now.
+    """The state of a topic.
 
     Attributes:
-        topic_id: the UUID's 32 hex digits; a topic deleted and created again has another.
-        schema: the user's Arrow schema of a typed topic (without the log's `timestamp`), or None.
-        key_column: the column that keys a typed topic's records, or None.
-        configs: effective settings, by Kafka's names, as text.
-        overrides: names of the settings that were set on the topic itself.
+        name: The name of the topic.
+        topic_id: The topic's UUID as 32 hexadecimal digits. A recreated topic has a new id.
+        partitions: The partitions, in order.
+        schema: The Arrow schema of a typed topic, or `None`.
+        key_column: The key column of a typed topic, or `None`.
+        configs: The effective value of every setting, as a string, by dotted name.
+        overrides: The names of the settings that were set on this topic.
     """
 
     name: str
@@ -88,29 +95,29 @@ class TopicDescription:
 
     @property
     def replication_factor(self) -> int:
-        """Replicas of the first partition, not counting those that are being added."""
+        """The number of replicas of the first partition, excluding replicas that are being added."""
         return len(self.partitions[0].replicas) - len(self.partitions[0].adding) if self.partitions else 0
 
     @property
     def records(self) -> int | None:
-        """The sum of the partitions' `records`, an upper bound if compacted; None when a leader did not answer."""
+        """The sum of the partitions' `records`, or `None` if a leader did not respond."""
         counts = [p.records for p in self.partitions]
         known = [count for count in counts if count is not None]
         return sum(known) if len(known) == len(counts) else None
 
     @property
     def size(self) -> int | None:
-        """Bytes of all partitions at their leaders; None when a leader did not answer."""
+        """The size of all partitions on their leaders in bytes, or `None` if a leader did not respond."""
         known = [p.size for p in self.partitions if p.size is not None]
         return sum(known) if len(known) == len(self.partitions) else None
 
     @property
     def internal(self) -> bool:
-        """Whether it is one of rayqueue's own."""
+        """Whether this is an internal topic, such as `__consumer_offsets`."""
         return self.name.startswith(INTERNAL_PREFIX)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON; the schema as {column: type}."""
+        """Returns a dict that can be serialized as JSON. The schema becomes a dict from column name to type."""
         return {
             "name": self.name,
             "topic_id": self.topic_id,
@@ -144,11 +151,13 @@ def _partition_line(p: PartitionDescription) -> str:
 
 @dataclass(frozen=True)
 class PartitionReassignment:
-    """A partition that is being given other replicas.
+    """A reassignment that is in progress. All attributes are lists of broker ids.
 
     Attributes:
-        replicas: all at present, broker ids. adding, removing: of these, those that come and those that will go.
-        isr: who is in sync; when all that come are, those that go leave.
+        replicas: All current replicas.
+        adding: The replicas that are being added.
+        removing: The replicas that will be removed when the new ones are in sync.
+        isr: The in-sync replicas.
     """
 
     replicas: list[int]
@@ -157,19 +166,20 @@ class PartitionReassignment:
     isr: list[int]
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class ConfigEntry:
-    """A topic's effective setting.
+    """The effective value of a topic setting.
 
     Attributes:
-        value: as text.
-        is_default: nobody set it, neither on the topic nor at the cluster's start.
-        source: "topic", "cluster" or "default".
-        doc: what it does, in a line.
+        name: The dotted name.
+        value: The value as a string.
+        is_default: Whether the setting has its built-in default.
+        source: Where the value was set: `"topic"`, `"cluster"` or `"default"`.
+        doc: The description of the setting.
     """
 
     name: str
@@ -179,13 +189,23 @@ class ConfigEntry:
     doc: str = field(default="", repr=False)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class BrokerDescription:
-    """A broker. leads: how many partitions it leads; replicas: how many it hosts."""
+    """The state of a broker.
+
+    Attributes:
+        broker_id: The broker id.
+        host: The host that clients connect to.
+        port: The port that clients connect to.
+        node_id: The id of the Ray node.
+        alive: Whether the broker is online.
+        leads: The number of partitions that the broker leads.
+        replicas: The number of replicas on the broker.
+    """
 
     broker_id: int
     host: str
@@ -198,13 +218,18 @@ class BrokerDescription:
 
 @dataclass(frozen=True)
 class ClusterDescription:
-    """The cluster as one of its brokers sees it.
+    """The state of the cluster, according to the metadata of one broker.
 
     Attributes:
-        coordinator: "host:port" of the active coordinator, "" when none is known.
-        metadata_index: how far the metadata log has come.
-        partitions: of all topics, internal ones too.
-        without_leader, under_replicated: "topic-partition" of those, sorted.
+        cluster_id: The cluster's unique id.
+        brokers: All brokers, including those that are offline.
+        coordinator: The `host:port` of the active coordinator, or `""` if it is unknown.
+        coordinator_epoch: A number that increases whenever a coordinator becomes active.
+        metadata_index: The broker's position in the metadata log.
+        topics: The number of topics.
+        partitions: The number of partitions, including those of internal topics.
+        without_leader: The partitions without a leader, as sorted `topic-partition` strings.
+        under_replicated: The partitions with an out-of-sync replica, as sorted `topic-partition` strings.
     """
 
     cluster_id: str
@@ -218,7 +243,7 @@ class ClusterDescription:
     under_replicated: list[str]
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
     def __repr__(self) -> str:

@@ -42,19 +42,19 @@ class AdminGroups:
     _client: ClusterClient
 
     def list_groups(self) -> list[GroupSummary]:
-        """All consumer groups, by name.
+        """Returns all consumer groups, sorted by name.
 
         Raises:
-            GroupCoordinatorNotAvailable: some of them have no coordinator at present.
+            GroupCoordinatorNotAvailable: A group coordinator is unavailable, so the list would be incomplete.
         """
         listed = self._client.retry(self._list_groups, self._client.request_timeout_s)
         return sorted((GroupSummary(g.group_id, g.state, g.members) for g in listed), key=lambda one: one.group)
 
     def describe_group(self, group: str) -> GroupDescription:
-        """A group: members, what they have, committed offsets, ends and lag of the partitions.
+        """Returns a group's members, their assignments, the committed offsets and the lag.
 
         Raises:
-            GroupNotFound: nobody ever joined it or committed in it.
+            GroupNotFound: The group does not exist.
         """
         told = self._told(group)
         return GroupDescription(
@@ -74,21 +74,24 @@ class AdminGroups:
         dry_run: bool = False,
         topics: Iterable[str] | None = None,
     ) -> list[OffsetReset]:
-        """Moves the committed offsets of a group without members.
+        """Sets the committed offsets of a group that has no members (KIP-122).
 
         Args:
-            to: "earliest", "latest", a time (datetime, or ms since the epoch: the first record at or after it; the end
-                where none is that new), or {(topic, partition) or TopicPartition: offset}.
-            dry_run: only tells what would change.
-            topics: all partitions of these; None: the partitions the group has committed.
+            group: The group id. The group is created if `topics` or explicit offsets are given.
+            to: `"earliest"`, `"latest"`, a time, or a dict from partition to offset. A time is a `datetime` or
+                milliseconds since the epoch. It selects the first record at or after that time, or the end of the
+                partition.
+            dry_run: Whether to only return the changes without applying them.
+            topics: Resets all partitions of these topics. The default is the partitions that have committed offsets.
 
         Returns:
-            What was moved, by topic and partition.
+            The old and new offsets, sorted by topic and partition.
 
         Raises:
-            GroupNotFound: there is no such group, and neither topics nor offsets to begin it with.
-            GroupNotEmpty: it has members. OffsetOutOfRange: an offset is not in its log.
-            UnknownTopicOrPartition. ConfigError: `to` is none of the above.
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: The group has members.
+            OffsetOutOfRange: An offset is outside its partition.
+            UnknownTopicOrPartition: A topic or partition does not exist.
         """
         try:
             told = self._told(group)
@@ -108,19 +111,21 @@ class AdminGroups:
         return [OffsetReset(*tp, before.get(tp), offset) for tp, offset in sorted(after.items())]
 
     def delete_group(self, group: str) -> None:
-        """Deletes a group with its committed offsets.
+        """Deletes a group and its committed offsets.
 
         Raises:
-            GroupNotFound: there is none. GroupNotEmpty: it has members.
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: The group has members.
         """
         self._ask_group(group, "delete_group", DeleteGroupRequest(group), Empty)
 
     def delete_group_offsets(self, group: str, partitions: Iterable[Partition]) -> None:
-        """Deletes what a group has committed in these partitions.
+        """Deletes a group's committed offsets for the given partitions (KIP-496).
 
         Raises:
-            GroupNotFound: there is no such group. GroupNotEmpty: a member is subscribed to one of the topics.
-            UnknownTopicOrPartition: there is no such topic.
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: A member is subscribed to one of the topics.
+            UnknownTopicOrPartition: A topic does not exist.
         """
         wanted = topic_partitions(partitions)
         keys = [GroupPartition(self._client.topic(tp.topic).topic_id, tp.partition) for tp in wanted]

@@ -26,7 +26,12 @@ from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, TopicPartition, Waterma
 
 
 class OffsetAndTimestamp(NamedTuple):
-    """A record found by time: its offset, and its timestamp in ms."""
+    """A result of `Consumer.offsets_for_times`.
+
+    Attributes:
+        offset: The offset of the record.
+        timestamp: The record's timestamp, in milliseconds since the epoch.
+    """
 
     offset: int
     timestamp: int
@@ -43,14 +48,17 @@ class Positions:
     # --- moving ------------------------------------------------------------------------------------------------
 
     def seek(self, partition: Partition, offset: int | None = None) -> None:
-        """Goes on at an offset: `seek(tp, offset)` or `seek(TopicPartition(topic, partition, offset))`.
+        """Sets the offset of the next record to return from a partition, and clears any error on that partition.
 
-        An offset outside the log is treated as `auto.offset.reset` says when it is read. An error that held the
-        partition up is forgotten.
+        If the offset is outside the log, the next read follows `auto.offset.reset`.
+
+        Args:
+            partition: An assigned partition.
+            offset: An offset, `OFFSET_BEGINNING` or `OFFSET_END`. The default is `partition.offset`.
 
         Raises:
-            UnknownTopicOrPartition: the partition is not assigned.
-            OffsetOutOfRange: the offset is negative, and not OFFSET_BEGINNING or OFFSET_END.
+            UnknownTopicOrPartition: The partition is not assigned to this consumer.
+            OffsetOutOfRange: The offset is negative and is not one of the two constants.
         """
         with self._guard:
             tp = topic_partition(partition)
@@ -63,11 +71,11 @@ class Positions:
             self._fix_latest()
 
     def seek_to_beginning(self, *partitions: Any) -> None:
-        """Goes to the first record of these partitions; of all when none is given."""
+        """Seeks to the first available record of the given partitions, or of all assigned partitions."""
         self._seek_all(partitions, OFFSET_BEGINNING)
 
     def seek_to_end(self, *partitions: Any) -> None:
-        """Goes to the end, as of now, of these partitions; of all when none is given."""
+        """Seeks to the current end of the given partitions, or of all assigned partitions."""
         self._seek_all(partitions, OFFSET_END)
 
     def _seek_all(self, partitions: tuple[Any, ...], offset: int) -> None:
@@ -87,7 +95,7 @@ class Positions:
             self._engine.perform()
 
     def pause(self, *partitions: Any) -> None:
-        """Hands out nothing of these partitions until `resume`; of all when none is given. Nothing is lost."""
+        """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
         with self._guard:
             for cursor in self._cursors(partitions):
                 self._reader.let_go()
@@ -95,29 +103,31 @@ class Positions:
             self._engine.perform()
 
     def resume(self, *partitions: Any) -> None:
-        """Goes on with paused partitions; with all when none is given."""
+        """Resumes the given paused partitions, or all of them."""
         with self._guard:
             for cursor in self._cursors(partitions):
                 self._engine.machine.resume(cursor)
             self._engine.perform()
 
     def paused(self) -> list[TopicPartition]:
-        """The partitions that are paused, in order."""
+        """Returns the paused partitions, sorted."""
         with self._guard:
             return [TopicPartition(*c.key) for _, c in sorted(self._engine.machine.cursors.items()) if c.paused]
 
     # --- asking ------------------------------------------------------------------------------------------------
 
     def position(self, partition: Partition, timeout: float | None = None) -> int:
-        """The offset of the next record to be handed out.
+        """Returns the offset of the next record that the consumer will return from a partition.
 
         Args:
-            timeout: seconds to wait for it, if it has yet to be looked up; None: `request.timeout.ms`.
+            partition: An assigned partition.
+            timeout: The maximum time to wait if the position must be looked up, in seconds. The default is
+                `request.timeout.ms`.
 
         Raises:
-            UnknownTopicOrPartition: the partition is not assigned.
-            RequestTimeout: it could not be looked up in time.
-            OffsetOutOfRange: there is none, and auto.offset.reset is none.
+            UnknownTopicOrPartition: The partition is not assigned to this consumer.
+            RequestTimeout: The timeout expired.
+            OffsetOutOfRange: The partition has no position, and `auto.offset.reset` is `none`.
         """
         with self._guard:
             cursor = self._cursor(topic_partition(partition))
@@ -132,13 +142,14 @@ class Positions:
             raise RequestTimeout(f"the position in {cursor.topic}-{cursor.partition} is not known yet: try again")
 
     def get_watermark_offsets(self, partition: Partition, timeout: float | None = None) -> Watermarks:
-        """(low, high): the first offset there is, and the one after the last. No assignment is needed.
+        """Returns the log start offset and the high watermark of a partition.
 
         Args:
-            timeout: seconds; None: `request.timeout.ms`.
+            partition: Any partition. It does not have to be assigned.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
 
         Raises:
-            UnknownTopicOrPartition: there is no such topic or partition.
+            UnknownTopicOrPartition: The topic or the partition does not exist.
         """
         with self._guard:
             topic, number = topic_partition(partition)
@@ -159,16 +170,16 @@ class Positions:
     def offsets_for_times(
         self, times: ByPartition[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
     ) -> Any:
-        """The first record at or after a time, in each partition.
+        """Finds the first record at or after a given time in each partition (KIP-79).
 
         Args:
-            times: {partition: time}, or TopicPartitions with the time as their offset. A time is ms since the epoch
-                or a datetime (a naive one is local time).
-            timeout: seconds; None: `request.timeout.ms`.
+            times: A dict from partition to time, or a list of `TopicPartition` objects with the time in `offset`. A
+                time is in milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
 
         Returns:
-            For a dict: {TopicPartition: OffsetAndTimestamp, or None where no record is that new}. For a list: as many
-            TopicPartitions with the offset found (OFFSET_END where no record is that new), ready for `seek`.
+            For a dict, a dict from `TopicPartition` to `OffsetAndTimestamp`, with `None` if all records are older. For
+                a list, a list of `TopicPartition` objects for `seek`, with `OFFSET_END` if all records are older.
         """
         with self._guard:
             if isinstance(times, Mapping):
@@ -186,7 +197,7 @@ class Positions:
             return places
 
     def lag(self) -> dict[TopicPartition, int]:
-        """Records between the position and the end, by partition. It asks the leaders."""
+        """Returns the number of records between the position and the high watermark of each assigned partition."""
         with self._guard:
             keys = sorted(self._engine.machine.cursors)
             ends = self._ends(keys)

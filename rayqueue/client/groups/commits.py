@@ -52,27 +52,29 @@ class Commits(Positions):
     def commit(
         self, message: Message | None = None, offsets: Any = None, asynchronous: bool = False
     ) -> list[TopicPartition] | Future[None]:
-        """Commits the offsets at which the group continues without this consumer: by default, after all that was handed
-        out.
+        """Commits offsets for the group. Without arguments, it commits the current positions.
 
-        Commits are done in the order in which they are asked for. If the group's coordinator is away or moving, the
-        call waits for it, up to `request.timeout.ms`.
+        A committed offset is the offset of the next record to read. Commits take effect in the order of the calls. If
+        the group coordinator is unavailable, the call retries for up to `request.timeout.ms`.
 
         Args:
-            message: commits this message as processed, and all before it in its partition.
-            offsets: TopicPartitions, each with the offset of the next record wanted (and perhaps `metadata` and
-                `leader_epoch`), or {TopicPartition: offset}.
-            asynchronous: do not wait. Closing the consumer, or giving up the partition, waits for the commit.
+            message: Commits the offset after this message, for its partition only.
+            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets and optional
+                `metadata`.
+            asynchronous: Whether to return without waiting. The consumer still waits for the commit before it closes or
+                gives up the partition.
 
         Returns:
-            What was committed; asynchronous: a future, whose `result` raises what went wrong.
+            The committed offsets. With `asynchronous=True`, a `concurrent.futures.Future` that raises any error.
 
         Raises:
-            ConfigError: there is no group, or both message and offsets are given.
-            PartitionNotOwned: a partition does not belong to this member (any more). Its present owner reads again what
-                was not committed.
-            UnknownMember: this consumer is no member (any more): `poll` joins it again.
-            GroupCoordinatorNotAvailable, BrokerNotAvailable, RequestTimeout: nobody took it in time; try again.
+            ConfigError: The consumer has no `group.id`, or both `message` and `offsets` were given.
+            PartitionNotOwned: A partition is no longer assigned to this member. Its new owner reads the uncommitted
+                records again.
+            UnknownMember: The consumer was removed from the group. The next `poll` rejoins it.
+            GroupCoordinatorNotAvailable: The group had no coordinator until the timeout. You can retry.
+            BrokerNotAvailable: No broker could be reached until the timeout. You can retry.
+            RequestTimeout: The coordinator did not respond in time. You can retry.
         """
         membership = self._of_group("commit")
         with self._guard:
@@ -98,20 +100,20 @@ class Commits(Positions):
     ) -> list[TopicPartition]: ...
 
     def committed(self, partitions: Iterable[Partition] | Partition | None = None, timeout: float | None = None) -> Any:
-        """The committed offsets of the group, whichever member committed them.
+        """Returns the group's committed offsets.
 
         Args:
-            partitions: None: those assigned.
-            timeout: seconds; None: `request.timeout.ms`.
+            partitions: One partition or a list of partitions. The default is the current assignment.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
 
         Returns:
-            For one partition: the offset, or None where nothing is committed. Else a list of TopicPartitions with
-            offset (or None), metadata and leader_epoch.
+            For one partition, its offset. Otherwise a list of `TopicPartition` objects with `offset`, `metadata` and
+                `leader_epoch`. The offset is `None` if the group has not committed one.
 
         Raises:
-            ConfigError: there is no group.
-            UnknownTopicOrPartition: there is no such topic.
-            GroupCoordinatorNotAvailable, BrokerNotAvailable, RequestTimeout: nobody answered in time.
+            ConfigError: The consumer has no `group.id`.
+            UnknownTopicOrPartition: A topic does not exist.
+            RayQueueError: The group coordinator could not be reached in time. The error is `retriable`.
         """
         membership = self._of_group("committed")
         with self._guard:

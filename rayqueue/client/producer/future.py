@@ -270,23 +270,21 @@ def _not_there(self: Any, name: str) -> NoReturn:
 
 
 class RecordFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
-    """The outcome of one `produce` call. Thread-safe.
-
-    It is not tracked by the garbage collector, so that a million of them cost little; it refers to its receipt only.
-    """
+    """The result of `Producer.produce`. It is thread-safe, and cannot be pickled or awaited."""
 
     _receipt: Receipt
     _index: int
 
     def result(self, timeout: float | None = None) -> RecordMetadata:
-        """Waits for the ack.
+        """Waits for the acknowledgement and returns the record's position.
 
         Args:
-            timeout: seconds; None: as long as it takes (`delivery.timeout.ms` bounds it).
+            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
 
         Raises:
-            RayQueueError: why the record was not written; DeliveryTimeout when that is not known.
-            RequestTimeout: no outcome within `timeout`.
+            DeliveryTimeout: No acknowledgement arrived within `delivery.timeout.ms`. The record may have been written.
+            RequestTimeout: `timeout` expired. The producer keeps trying to deliver the record.
+            RayQueueError: The leader rejected the record. The subclass gives the reason.
         """
         part, position = self._receipt.wait(self._index, timeout)
         if part.error is not None:
@@ -294,19 +292,22 @@ class RecordFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
         return self._metadata(part, position)
 
     def exception(self, timeout: float | None = None) -> RayQueueError | None:
-        """Waits for the outcome; returns the error, or None. Raises RequestTimeout as `result` does."""
+        """Waits like `result`, and returns the delivery error, or `None` on success."""
         return self._receipt.wait(self._index, timeout)[0].error
 
     def done(self) -> bool:
-        """Whether the outcome is there."""
+        """Returns whether the record has been acknowledged or has failed."""
         return self._receipt.outcome(self._index) is not None
 
     def add_done_callback(self, function: Callable[[RecordFuture], Any]) -> None:
-        """Calls function(self) when the outcome is there, on the producer's callback thread; at once if it is."""
+        """Calls `function(future)` on the producer's callback thread when the future is done.
+
+        If the future is already done, the function runs immediately on the calling thread.
+        """
         self._receipt.call_when_done(self._index, function, self)
 
     def metadata(self, timeout: float | None = None) -> RecordMetadata:
-        """As `result`, but does not raise the error of a record that failed: its metadata has offset -1."""
+        """Waits like `result`, but returns metadata with offset -1 instead of raising a delivery error."""
         return self._metadata(*self._receipt.wait(self._index, timeout))
 
     def _metadata(self, part: Part, position: int) -> RecordMetadata:
@@ -337,7 +338,7 @@ def tells(on_delivery: OnDelivery) -> DoneCallback:
 
 
 class BatchFuture:
-    """The outcome of one `produce_batch` call. Thread-safe."""
+    """The result of `Producer.produce_batch`. It is thread-safe, and cannot be pickled or awaited."""
 
     __slots__ = ("_receipt",)
 
@@ -345,14 +346,19 @@ class BatchFuture:
         self._receipt = receipt
 
     def result(self, timeout: float | None = None) -> list[tuple[int, int, int]]:
-        """Waits for every ack.
+        """Waits for the acknowledgements of all rows and returns their positions.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
 
         Returns:
-            (partition, base_offset, count) of each unbroken run of offsets, ordered; base_offset is -1 with acks=0.
+            A sorted list with one `(partition, base_offset, count)` tuple for each run of consecutive offsets.
+                `base_offset` is -1 with `acks=0`.
 
         Raises:
-            RayQueueError: the first error of a part; the message says how many records were written all the same.
-            RequestTimeout: no outcome within `timeout` seconds.
+            RequestTimeout: `timeout` expired. The producer keeps trying to deliver the rows.
+            RayQueueError: Some rows failed. A table is not written atomically, and the message states how many rows
+                were written.
         """
         parts = self._receipt.wait_all(timeout)
         failed = next((part.error for part in parts if part.error is not None), None)
@@ -368,7 +374,7 @@ class BatchFuture:
         return runs
 
     def exception(self, timeout: float | None = None) -> RayQueueError | None:
-        """Waits for every outcome; the error that `result` would raise, or None."""
+        """Waits like `result`, and returns the first delivery error, or `None` on success."""
         try:
             self.result(timeout)
         except RequestTimeout:
@@ -380,11 +386,14 @@ class BatchFuture:
         return None
 
     def done(self) -> bool:
-        """Whether every outcome is there."""
+        """Returns whether every row has been acknowledged or has failed."""
         return self._receipt.complete
 
     def add_done_callback(self, function: Callable[[BatchFuture], Any]) -> None:
-        """Calls function(self) when every outcome is there, on the producer's callback thread; at once if they are."""
+        """Calls `function(future)` on the producer's callback thread when the future is done.
+
+        If the future is already done, the function runs immediately on the calling thread.
+        """
         self._receipt.call_when_done(0, function, self)
 
     __reduce__ = _not_pickled
