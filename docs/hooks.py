@@ -1,0 +1,83 @@
+"""MkDocs hook that generates the CLI reference and the settings reference from the code.
+
+It replaces each `<!-- generated: NAME -->` comment in a page with the Markdown that `GENERATORS[NAME]` returns.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import click
+
+from rayqueue.cli.main import cli
+from rayqueue.config.broker import BROKER_SETTINGS
+from rayqueue.config.clients import ADMIN_SETTINGS, CONSUMER_SETTINGS, PRODUCER_SETTINGS
+from rayqueue.config.settings import INT32_MAX, INT64_MAX, Setting, Table
+from rayqueue.config.topic import TOPIC_SETTINGS
+from rayqueue.errors import ConfigError
+
+DURATION_UNITS = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("seconds", 1_000)]
+SIZE_UNITS = [("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)]
+
+
+def cli_reference() -> str:
+    return "\n".join(_command_sections(cli, "rayqueue", parent=None))
+
+
+def _command_sections(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
+    context = click.Context(command, info_name=name, parent=parent, terminal_width=96, max_content_width=96)
+    level = max(2, len(context.command_path.split()))
+    yield f"{'#' * level} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    if isinstance(command, click.Group):
+        for child_name in command.list_commands(context):
+            child = command.get_command(context, child_name)
+            if child is not None and not child.hidden:
+                yield from _command_sections(child, child_name, context)
+
+
+def settings_reference(settings: Table, exclude: Iterable[str] = ()) -> str:
+    entries = []
+    for name, setting in sorted(settings.items()):
+        if name not in exclude and not setting.later:
+            facts = f"Default: {_default(setting)}.{_valid_values(setting)}"
+            entries.append(f"`{name}`\n:   {setting.doc}<br><small>{facts}</small>\n")
+    return "\n".join(entries)
+
+
+def _default(setting: Setting) -> str:
+    value = setting.default
+    if value is None or value == "":
+        return "not set"
+    if value in (INT32_MAX, INT64_MAX):
+        return "no limit"
+    if isinstance(value, int) and value > 1:
+        units = DURATION_UNITS if setting.name.endswith(".ms") else SIZE_UNITS if "in bytes" in setting.doc else []
+        for unit, factor in units:
+            if value % factor == 0:
+                return f"`{value}` ({value // factor} {unit.removesuffix('s') if value == factor else unit})"
+    return f"`{value}`"
+
+
+def _valid_values(setting: Setting) -> str:
+    """Returns the range of a setting. Its validator describes the range when it rejects a value."""
+    try:
+        setting.check(object())
+    except ValueError as error:
+        return "" if isinstance(error, ConfigError) else f" Valid values: {error}."
+    return ""
+
+
+GENERATORS: dict[str, Callable[[], str]] = {
+    "cli": cli_reference,
+    "client settings": lambda: settings_reference(ADMIN_SETTINGS),
+    "producer settings": lambda: settings_reference(PRODUCER_SETTINGS, exclude=ADMIN_SETTINGS),
+    "consumer settings": lambda: settings_reference(CONSUMER_SETTINGS, exclude=ADMIN_SETTINGS),
+    "topic settings": lambda: settings_reference(TOPIC_SETTINGS),
+    "broker settings": lambda: settings_reference(BROKER_SETTINGS),
+}
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    return re.sub(r"<!-- generated: (.+?) -->", lambda match: GENERATORS[match[1]](), markdown)

@@ -1,0 +1,99 @@
+site_name: rayqueue
+site_description: A partitioned, replicated event log with Kafka's semantics that runs inside a Ray cluster.
+site_dir: build/site
+use_directory_urls: false  # The built site then also works from the file system.
+strict: true
+exclude_docs: |
+  hooks.py
+  __pycache__
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  icon:
+    logo: material/tray-full
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/brightness-7, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/brightness-4, name: Switch to light mode}
+
+markdown_extensions:
+  - admonition
+  - def_list
+  - pymdownx.caret
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+hooks: [docs/hooks.py]
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            docstring_options: {warn_missing_types: false, returns_multiple_items: false}
+            filters: ["!^_", "^__(iter|len|sub)__$"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_labels: false
+            show_overloads: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+            line_length: 90
+
+nav:
+  - Home: index.md
+  - Quickstart: quickstart.md
+  - Concepts: concepts.md
+  - Guides:
+      - guides/producing.md
+      - guides/consuming.md
+      - guides/consumer-groups.md
+      - guides/typed-topics.md
+      - guides/ray-data.md
+      - guides/ray-train.md
+      - guides/command-line.md
+      - guides/testing.md
+  - Migration:
+      - From Kafka: migration/kafka.md
+      - From ray.util.queue: migration/ray-queue.md
+  - Production:
+      - guarantees.md
+      - deployment.md
+      - operations.md
+      - troubleshooting.md
+      - performance.md
+  - Reference:
+      - reference/producer.md
+      - reference/consumer.md
+      - reference/admin.md
+      - reference/cluster.md
+      - reference/data.md
+      - reference/testing.md
+      - reference/errors.md
+      - reference/cli.md
+      - reference/settings.md
+  - Development:
+      - development/architecture.md
+      - development/storage-format.md
+      - development/testing.md
+      - development/decisions.md
