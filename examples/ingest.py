@@ -1,10 +1,10 @@
-"""An ingest pipeline that is killed in the middle and started again, and loses nothing.
+"""Runs a Ray Data pipeline over a topic, kills it, restarts it, and verifies that it lost nothing.
 
     python examples/ingest.py
 
-Flights keep arriving in a topic. `pipeline` takes them in datasets of Ray Data, works out how many minutes of its delay
-each flight made up in the air, and writes that to another topic and to Parquet: it is the part to copy. It uses the Ray
-that RAY_ADDRESS names or that runs on this machine, else begins one, and removes its data at the end.
+Flights keep arriving in a topic. The pipeline reads them as datasets and computes how many minutes of its delay each
+flight made up in the air. It writes the result to another topic and to Parquet files. The function `pipeline` is the
+part to copy. The example deletes its data when it ends.
 """
 
 from __future__ import annotations
@@ -27,39 +27,39 @@ import pyarrow.compute as pc
 import ray.data
 
 import rayqueue
-from rayqueue.demo.source import FLIGHTS_SCHEMA, read_flights
+from rayqueue.demo.data import FLIGHTS_SCHEMA, read_flights
 
 CLUSTER, GROUP = "ingest", "delays"
-SOURCE = ["source_partition", "source_offset"]  # names the flight of each row, so that a row written twice is known
+SOURCE = ["source_partition", "source_offset"]  # These columns identify duplicate output rows.
 DELAYS_SCHEMA = pa.schema(
     {"carrier": pa.string(), "dest": pa.string(), "made_up": pa.int16(), SOURCE[0]: pa.int32(), SOURCE[1]: pa.int64()}
 )
 
 
 def made_up(flights: pa.Table) -> pa.Table:
-    """A row for each flight; null minutes for those that never took off or arrived."""
+    """Returns one row for each flight. The minutes are null for flights that did not depart or did not arrive."""
     minutes = pc.subtract(flights["dep_delay"], flights["arr_delay"])
     columns = [flights["carrier"], flights["dest"], minutes, flights["partition"], flights["offset"]]
     return pa.table(columns, schema=DELAYS_SCHEMA)
 
 
 def pipeline(parquet: str) -> None:
-    """Runs until SIGTERM, which lets it finish the dataset that it is at."""
+    """Processes flights until it receives SIGTERM. It finishes the current dataset before it exits."""
     stream = rayqueue.stream_topic("flights", GROUP, trigger=1.0, max_records=20_000, cluster=CLUSTER)
     signal.signal(signal.SIGTERM, lambda *_: stream.stop())
     for flights in stream:
         delays = flights.map_batches(made_up, batch_format="pyarrow").materialize()
         rayqueue.write_topic(delays, "delays", cluster=CLUSTER)
-        # A dataset that was cut short comes again with the same range, so it replaces what there is of its files.
+        # An interrupted dataset is repeated with the same range, so the second attempt replaces the first one's files.
         delays.write_parquet(f"{parquet}/{stream.range.digest}", mode="overwrite")
         print(f"  {delays.count():7,} flights done", flush=True)
 
 
-# --- the rest sends flights, kills the pipeline, and counts ----------------------------------------------------------
+# The rest of this file sends the flights, kills the pipeline and checks the output.
 
 
 def send(flights: pa.Table, seconds: float) -> None:
-    """Sends the flights over so many seconds."""
+    """Sends the flights at an even rate over the options number of seconds."""
     with rayqueue.Producer(cluster=CLUSTER) as producer:
         for batch in flights.to_batches(max_chunksize=1 + int(len(flights) / seconds / 20)):
             producer.produce_batch("flights", batch)
@@ -67,22 +67,22 @@ def send(flights: pa.Table, seconds: float) -> None:
 
 
 def start_pipeline(parquet: str) -> subprocess.Popen[bytes]:
-    """In a process of its own, on the Ray of this one."""
+    """Starts the pipeline in a new process on the same Ray cluster."""
     address = ray.get_runtime_context().gcs_address
     command = [sys.executable, __file__, "--pipeline", parquet]
     return subprocess.Popen(command, env={**os.environ, "RAY_ADDRESS": address})
 
 
 def wait_until(condition: Callable[[], bool], process: subprocess.Popen[bytes]) -> None:
-    """Looks again and again, while the pipeline runs."""
+    """Polls a condition, and exits if the pipeline ends first."""
     while not condition():
         if process.poll() is not None:
-            raise SystemExit(f"the pipeline ended by itself, with status {process.returncode}")
+            raise SystemExit(f"The pipeline exited unexpectedly with status {process.returncode}.")
         time.sleep(0.05)
 
 
 def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
-    """Whether every flight has come through."""
+    """Runs, kills and restarts the pipeline. Returns whether its output contains every flight."""
     with rayqueue.AdminClient(cluster=CLUSTER) as admin:
         admin.create_topic("flights", partitions=4, schema=FLIGHTS_SCHEMA, key_column="tailnum")
         admin.create_topic("delays", partitions=4, schema=DELAYS_SCHEMA, key_column="carrier")
@@ -93,17 +93,17 @@ def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
             if written < len(flights) / 3:
                 return False
             committed = sum(one.committed or 0 for one in admin.describe_group(GROUP).offsets)
-            return written > committed or committed == len(flights)  # so few that the moment was missed
+            return written > committed or committed == len(flights)  # A short run can finish first.
 
         source = threading.Thread(target=send, args=(flights, seconds), daemon=True)
         source.start()
-        print(f"{len(flights):,} flights are on their way, the pipeline starts")
+        print(f"Sending {len(flights):,} flights and starting the pipeline.")
         process = start_pipeline(parquet)
         try:
             wait_until(in_the_middle, process)
             process.kill()
             process.wait()
-            print("killed (SIGKILL) in the middle of a dataset; started again")
+            print("Killed the pipeline in the middle of a dataset. Restarting it.")
             process = start_pipeline(parquet)
             wait_until(lambda: not source.is_alive() and admin.describe_group(GROUP).lag == 0, process)
             process.terminate()
@@ -114,25 +114,24 @@ def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
     in_parquet = pd.read_parquet(parquet, columns=SOURCE)
     for name, rows in (("topic", in_topic), ("Parquet files", in_parquet)):
         once, twice = len(rows.drop_duplicates()), rows.duplicated().sum()
-        print(f"in the {name}: {once:,} of {len(flights):,} flights, {twice:,} of them twice")
+        print(f"Output {name}: {once:,} of {len(flights):,} flights, {twice:,} duplicates")
     return len(in_topic.drop_duplicates()) == len(in_parquet) == len(flights) and not in_parquet.duplicated().any()
 
 
 def main() -> None:
-    """The command."""
     arguments = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    arguments.add_argument("--flights", type=int, help="how many; all 336,776 if it is left out")
-    arguments.add_argument("--seconds", type=float, default=20, help="how long it takes them to arrive")
-    arguments.add_argument("--pipeline", metavar="DIRECTORY", help="only run the pipeline, which writes files there")
-    given = arguments.parse_args()
+    arguments.add_argument("--flights", type=int, help="The number of flights. The default is all 336,776.")
+    arguments.add_argument("--seconds", type=float, default=20, help="The time over which to send them.")
+    arguments.add_argument("--pipeline", metavar="DIRECTORY", help="Run only the pipeline, with this output directory.")
+    options = arguments.parse_args()
     ray.data.DataContext.get_current().enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
-    if given.pipeline:
+    if options.pipeline:
         ray.init(log_to_driver=False, logging_level="ERROR")
-        return pipeline(given.pipeline)
-    flights = read_flights(given.flights)
+        return pipeline(options.pipeline)
+    flights = read_flights().slice(0, options.flights)
     with tempfile.TemporaryDirectory() as directory, rayqueue.start(CLUSTER, brokers=1, data_dir=directory):
-        raise SystemExit(0 if run(str(Path(directory, "parquet")), flights, given.seconds) else 1)
+        raise SystemExit(0 if run(str(Path(directory, "parquet")), flights, options.seconds) else 1)
 
 
 if __name__ == "__main__":

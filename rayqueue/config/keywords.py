@@ -13,7 +13,7 @@ Deserializer = Callable[[bytes], Any] | Literal["json", "utf-8"]
 
 
 class AdminKeywords(TypedDict, total=False):
-    """Of every client; docs/settings.md says what each of them does."""
+    """The settings of every client."""
 
     bootstrap_servers: str | Sequence[str]
     cluster: str

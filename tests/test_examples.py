@@ -1,0 +1,108 @@
+"""Runs the demo and the scripts in `examples/`. Each of them verifies its own result and exits with 1 if it is wrong."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pyarrow as pa
+import pytest
+
+from rayqueue.demo import data, report
+from rayqueue.testing import wait_until
+
+ROOT = Path(__file__).parent.parent
+
+
+class Demo:
+    """A run of `rayqueue demo`. Every process that it starts inherits a marker in its environment."""
+
+    def __init__(self, temporary_directory: Path) -> None:
+        self._marker = uuid.uuid4().hex
+        self._directory = temporary_directory
+        environment = {"DEMO_MARKER": self._marker, "TMPDIR": str(temporary_directory), "RAY_TMPDIR": "/tmp"}
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "rayqueue", "demo"],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env={**os.environ, **environment},
+        )
+
+    def assert_cleaned_up(self) -> None:
+        wait_until(lambda: not self._processes(), timeout=30)
+        assert list(self._directory.glob("rayqueue-demo-*")) == []
+
+    def _processes(self) -> list[psutil.Process]:
+        candidates = psutil.process_iter(["environ"])
+        return [process for process in candidates if (process.info["environ"] or {}).get("DEMO_MARKER") == self._marker]
+
+
+@pytest.fixture
+def demo(tmp_path: Path) -> Iterator[Demo]:
+    demo = Demo(tmp_path)
+    yield demo
+    demo.process.kill()
+    demo.process.communicate()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_demo_reads_back_every_flight(demo: Demo) -> None:
+    output, _ = demo.process.communicate()
+    assert demo.process.returncode == 0, output
+    assert output.splitlines()[-1] == "336,776 flights in, 336,776 read back"
+    assert output.count("kill -9") == 2
+    assert "raylet" not in output
+    demo.assert_cleaned_up()
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:
+    assert any("kill -9" in line for line in demo.process.stdout)
+    demo.process.send_signal(number)
+    output, _ = demo.process.communicate()
+    assert demo.process.returncode == 128 + number, output
+    assert "Traceback" not in output
+    demo.assert_cleaned_up()
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        pytest.param([0, 1, 2, 3], [True, True, True], id="correct"),
+        pytest.param([0, 1, 2], [False, False, False], id="lost"),
+        pytest.param([0, 1, 2, 2], [True, False, False], id="lost and duplicated"),
+        pytest.param([1, 0, 2, 3], [True, True, False], id="reordered"),
+    ],
+)
+def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> None:
+    flights = [{"tailnum": "N1", "flight": number} for number in range(4)]
+    source = pa.Table.from_pylist(flights, schema=data.FLIGHTS_SCHEMA)
+    assert [passed for passed, _ in report.check_flights(source, 4, source.take(rows))] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "command",
+    ["worker_pool.py --sizes 1 3 1 --rate 500", "ingest.py --flights 40000 --seconds 3"],
+    ids=["worker_pool", "ingest"],
+)
+def test_example_succeeds(command: str, ray_address: str) -> None:
+    result = subprocess.run(
+        [sys.executable, *command.split()],
+        cwd=ROOT / "examples",
+        env={**os.environ, "RAY_ADDRESS": ray_address},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
