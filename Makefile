@@ -25,6 +25,7 @@ BIN := $(VENV)/bin
 # A stamp stands for "the project is installed, with these extras"; it is made again when pyproject.toml changes.
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
+DOCS := $(VENV)/.installed-docs
 
 .PHONY: help demo ingest-demo test test-slow coverage soak chaos chaos-check lint format types wheel bench clean distclean
 
@@ -49,6 +50,16 @@ $(BENCH): $(DEV)
 	@echo "Installing the extra bench (once)"
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
 	@touch $@
+
+$(DOCS): $(DEV)
+	@echo "Installing the documentation tools"
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	@touch $@
+
+.PHONY: docs
+docs: $(DOCS)
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+	@echo "Open build/site/index.html in a browser."
 
 demo: $(DEV)
 	$(BIN)/rayqueue demo $(ARGS)

@@ -88,7 +88,7 @@ def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
         admin.create_topic("delays", partitions=4, schema=DELAYS_SCHEMA, key_column="carrier")
 
         def in_the_middle() -> bool:
-            """Of a dataset, and of the flights: rows are written whose flights are not committed."""
+            """Returns whether a third of the flights are done, and some output is written but not committed."""
             written = rayqueue.topic_range("delays", cluster=CLUSTER).offsets
             if written < len(flights) / 3:
                 return False

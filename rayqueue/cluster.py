@@ -1,6 +1,6 @@
-"""The life of a cluster on Ray: `start`, `connect`, `status`, `shutdown`.
+"""Starts, inspects and stops a cluster on Ray.
 
-Importing this module imports Ray, which takes a while; `import rayqueue` does not.
+Importing this module imports Ray, which takes about a second.
 """
 
 from __future__ import annotations
@@ -41,13 +41,14 @@ DEFAULT_NAME = "default"
 
 
 class Cluster:
-    """A running cluster. As a context manager it is shut down at the end.
+    """A handle to a running cluster. A `with` block shuts the cluster down when it ends.
 
     Attributes:
-        name: what `connect` and clients' `cluster=` call it.
-        bootstrap_servers: "grpc://host:port,...": all a client needs, inside Ray or not.
-        token: what clients outside Ray need besides (`token=`, RAYQUEUE_TOKEN); None when nobody needs one.
-        data_dir: on the coordinator's node.
+        name: The name to pass to `connect` or as a client's `cluster` setting.
+        cluster_id: The cluster's unique id.
+        bootstrap_servers: The broker addresses, for the `bootstrap.servers` setting of any client.
+        token: The access token for clients outside Ray, or `None` if the cluster does not require one.
+        data_dir: The data directory on the coordinator's node.
     """
 
     def __init__(self, overview: ClusterOverview) -> None:
@@ -69,11 +70,11 @@ class Cluster:
         self.shutdown()
 
     def status(self) -> ClusterStatus:
-        """See `rayqueue.status`."""
+        """Returns the cluster's current state, like `rayqueue.status`."""
         return status(self.name)
 
     def shutdown(self) -> None:
-        """See `rayqueue.shutdown`."""
+        """Stops the cluster and keeps its data, like `rayqueue.shutdown`."""
         shutdown(self.name)
 
 
@@ -85,24 +86,27 @@ def start(
     *,
     stay: bool = False,
 ) -> Cluster:
-    """Starts a cluster, or those of its processes that do not run. Returns when all of them serve.
+    """Starts a cluster and waits until it is ready. If the cluster is already running, starts any missing processes.
 
-    It uses the Ray cluster that this process is connected to, else the one at RAY_ADDRESS, else one on this machine. If
-    there is none and RAY_ADDRESS is not set, it starts Ray locally.
+    The function uses the Ray cluster that this process is connected to, or the one at `RAY_ADDRESS`, or one that runs
+    on this machine. If there is none and `RAY_ADDRESS` is not set, it starts a local Ray instance.
 
     Args:
-        name: several clusters can live in one Ray cluster.
-        brokers: None: one on every node, and on nodes that join later. n: at least n, spread over the nodes.
-        data_dir: a directory on each node; default RAYQUEUE_DATA_DIR, else `~/.rayqueue/<name>`. If a directory holds a
-            cluster already, that cluster is started again, with all its data.
-        config: dict or pydantic model of broker and default topic settings, Kafka's names.
-        stay: if Ray has to be started, it outlives this process (until `shutdown`); False: it ends with this process.
+        name: The name of the cluster. One Ray cluster can host several rayqueue clusters.
+        brokers: The minimum number of brokers, which are spread over the nodes. By default every node gets one,
+            including nodes that join later.
+        data_dir: The data directory on each node. The default is `RAYQUEUE_DATA_DIR`, or `~/.rayqueue/<name>`. If it
+            already contains a cluster, that cluster restarts with its data.
+        config: Broker settings and defaults for topic settings, as a dict or a pydantic model.
+        stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
 
     Raises:
-        ConfigError: a setting, or a node without this version of rayqueue, or the cluster runs with other settings.
-        StorageError: the directory is in use, cannot be written, or lacks its metadata.
-        ClusterMismatch: the directories hold several clusters. ClusterNotRunning: no Ray at RAY_ADDRESS.
-        RequestTimeout: something is not up yet, as the message says. A cluster that was there before goes on starting.
+        ConfigError: A setting is invalid, a node lacks this version of rayqueue, or the cluster is running with
+            different settings.
+        StorageError: The data directory is in use, is not writable, or has lost its metadata.
+        ClusterMismatch: The data directories belong to different clusters.
+        ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
+        RequestTimeout: A process did not become ready in time. An existing cluster continues to start.
     """
     handles.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
@@ -122,10 +126,10 @@ def start(
 
 
 def connect(name: str = DEFAULT_NAME) -> Cluster:
-    """The running cluster of that name, from any process of the Ray cluster.
+    """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
     Raises:
-        ClusterNotRunning: there is no Ray, or no such cluster in it.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
     handles.check_cluster_name(name)
     ray_session.attach()
@@ -133,10 +137,10 @@ def connect(name: str = DEFAULT_NAME) -> Cluster:
 
 
 def status(name: str = DEFAULT_NAME) -> ClusterStatus:
-    """The state of a cluster, printable: processes, endpoints, topics, leaders, in-sync replicas, what is wrong.
+    """Returns the state of a cluster's processes, partitions and groups, and a list of its problems.
 
     Raises:
-        ClusterNotRunning: there is no Ray, or no such cluster in it.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
     handles.check_cluster_name(name)
     with ray_session.attached():
@@ -144,23 +148,24 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
 
 
 def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: float = 600.0) -> list[int]:
-    """Restarts brokers one after the other while producing and consuming go on (a rolling restart): each broker hands
-    over the partitions it leads, stops with its replica actors, starts again with the software that is installed on its
-    node now, and is in sync before the next one's turn. The coordinators follow, if all brokers were asked for. In the
-    end the preferred replicas lead their partitions again.
+    """Restarts the brokers one at a time, while producers and consumers continue.
 
-    A partition with a single replica cannot be handed over: it has no leader while its broker restarts.
+    Each broker hands its partitions to other replicas, restarts with the code that is installed on its node, and
+    catches up before the next one stops. If all brokers are restarted, the coordinators follow. Finally, leadership
+    returns to the preferred replicas. A partition with one replica is unavailable while its broker restarts.
 
     Args:
-        brokers: their ids; None: all.
-        timeout_s: how long the cluster may take to be complete and in sync, each time.
+        name: The name of the cluster.
+        brokers: The ids of the brokers to restart. The default is all brokers.
+        timeout_s: The maximum time to wait for the cluster to become healthy after each step, in seconds.
 
     Returns:
-        The brokers that were restarted.
+        The ids of the brokers that were restarted.
 
     Raises:
-        ConfigError: there is no such broker. ClusterNotRunning.
-        RequestTimeout: the cluster does not become complete; the brokers whose turn did not come are as they were.
+        ConfigError: A broker does not exist.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
+        RequestTimeout: The cluster did not become healthy in time. The remaining brokers were not restarted.
     """
     handles.check_cluster_name(name)
     with ray_session.attached():
@@ -172,15 +177,15 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
 
 
 def shutdown(name: str = DEFAULT_NAME) -> bool:
-    """Stops the processes of a cluster and waits until they are gone; the data stays. Ends the Ray that `start` began.
+    """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
-    Without such a cluster it does nothing.
+    If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.
 
     Returns:
-        Whether there was such a cluster.
+        Whether the cluster was running.
 
     Raises:
-        StorageError: a process does not end.
+        StorageError: A process did not exit.
     """
     handles.check_cluster_name(name)
     if not ray_session.try_attach():
@@ -192,10 +197,10 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
 
 
 def resolve_bootstrap(cluster: str) -> tuple[str, str | None]:
-    """(bootstrap servers, token) of a cluster, for clients with `bootstrap_servers="auto"`.
+    """Returns a cluster's bootstrap servers and token, for clients whose `bootstrap.servers` is `auto`.
 
     Raises:
-        ClusterNotRunning: there is no Ray, or no such cluster in it; the message says what to do.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
     handles.check_cluster_name(cluster)
     with ray_session.attached():

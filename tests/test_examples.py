@@ -1,4 +1,4 @@
-"""Runs the demo and the scripts in `examples/`. Each of them verifies its own result and exits with 1 if it is wrong."""
+"""Runs the demo and the scripts in `examples/`. Each of them exits with status 1 if its result is wrong."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ class Demo:
 @pytest.fixture
 def demo(tmp_path: Path) -> Iterator[Demo]:
     demo = Demo(tmp_path)
-    yield demo
-    demo.process.kill()
-    demo.process.communicate()
+    with demo.process:
+        yield demo
+        demo.process.kill()
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_demo_reads_back_every_flight(demo: Demo) -> None:
     demo.assert_cleaned_up()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:

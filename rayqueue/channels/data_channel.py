@@ -1,7 +1,6 @@
 """The client's end of data connections: calls and exchanges over plain sockets, in frames (`protocol.frames`).
 
-Replica actors, coordinators and group coordinators take them (`actors.servers`); brokers speak Flight. Why:
-docs/decisions/0006-frames-on-sockets.md.
+Replica actors, coordinators and group coordinators take them (`actors.servers`); brokers speak Flight.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What an AdminClient tells of consumer groups: plain values, printable, each with `to_dict` for JSON."""
+"""The results of `AdminClient`'s consumer group methods."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from rayqueue.types import TopicPartition
 
 @dataclass(frozen=True)
 class GroupSummary:
-    """A group in a list.
+    """An entry in the list of consumer groups.
 
     Attributes:
-        state: "Empty" (no members), "Assigning", "Reconciling" (partitions change hands) or "Stable".
+        group: The group id.
+        state: `"Stable"`, `"Empty"` if the group has no members, or `"Assigning"` or `"Reconciling"` during a
+            rebalance.
+        members: The number of members.
     """
 
     group: str
@@ -21,19 +24,26 @@ class GroupSummary:
     members: int
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class GroupMember:
-    """A member of a group.
+    """A member of a consumer group.
 
     Attributes:
-        instance_id: of a static member, else "".
-        epoch: the member epoch; it lags behind the group's while the member has partitions to give up.
-        assignment: what it may read now. revoking: asked back, not yet given. target: what it will have in the end.
-        heard_s: seconds since its last heartbeat. behind_s: since it was asked for what it still holds; 0: for nothing.
+        member_id: The member's unique id.
+        instance_id: The `group.instance.id` of a static member, or `""`.
+        client_id: The member's `client.id`.
+        host: The host that the member runs on.
+        epoch: The member epoch. It is behind the group epoch while the member has partitions to give up (KIP-848).
+        topics: The topics that the member is subscribed to.
+        assignment: The partitions that the member may read now.
+        revoking: The partitions that the member has been asked to give up.
+        target: The partitions that the member will have after the rebalance.
+        heard_s: The time since the member's last heartbeat, in seconds.
+        behind_s: The time since the member was asked to give up partitions, in seconds, or 0.
     """
 
     member_id: str
@@ -51,14 +61,18 @@ class GroupMember:
 
 @dataclass(frozen=True)
 class GroupOffset:
-    """How far a group has come in a partition.
+    """A consumer group's progress in one partition.
 
     Attributes:
-        committed: the next record it wants, None: nothing is committed.
-        start, end: of the log; None: its leader did not answer.
-        member_id: who has the partition now, "" for nobody.
-        metadata: the user's word beside the commit. committed_ms: when that was, ms since the epoch; 0: never.
-        error: why the leader did not answer, or "".
+        topic: The name of the topic.
+        partition: The partition number.
+        committed: The offset at which the group resumes, or `None` if it has not committed one.
+        start: The log start offset, or `None` if the leader did not respond.
+        end: The high watermark, or `None` if the leader did not respond.
+        member_id: The member that owns the partition, or `""`.
+        metadata: The string that was committed with the offset.
+        committed_ms: The time of the commit in milliseconds since the epoch, or 0.
+        error: The reason why the leader did not respond, or `""`.
     """
 
     topic: str
@@ -82,18 +96,22 @@ class GroupOffset:
         return max(0, self.end - max(self.committed or 0, self.start))
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return {**asdict(self), "lag": self.lag}
 
 
 @dataclass(frozen=True)
 class GroupDescription:
-    """A group as it is now.
+    """The state of a consumer group.
 
     Attributes:
-        state: as in GroupSummary. epoch: of the group: rises when members or partitions come and go.
-        assignor: who gets what ("uniform", "range"). coordinator: broker id of the process that serves the group.
-        offsets: one for every partition of the topics that the group subscribes to or has committed offsets in.
+        group: The group id.
+        state: The same as `GroupSummary.state`.
+        epoch: The group epoch, which increases when the members or the partitions change.
+        assignor: `"uniform"` or `"range"`.
+        coordinator: The id of the broker whose group coordinator manages the group.
+        members: The current members.
+        offsets: One entry for every partition of the topics that the group subscribes to or has committed offsets in.
     """
 
     group: str
@@ -111,7 +129,7 @@ class GroupDescription:
         return sum(lags) if len(lags) == len(self.offsets) else None
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         members = [
             {
                 **asdict(member),
@@ -133,7 +151,14 @@ class GroupDescription:
 
 @dataclass(frozen=True)
 class OffsetReset:
-    """A committed offset that was moved, or would be. before: None: nothing was committed."""
+    """One change in the result of `AdminClient.reset_group_offsets`.
+
+    Attributes:
+        topic: The name of the topic.
+        partition: The partition number.
+        before: The previous committed offset, or `None`.
+        after: The new committed offset.
+    """
 
     topic: str
     partition: int
@@ -141,7 +166,7 @@ class OffsetReset:
     after: int
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
 

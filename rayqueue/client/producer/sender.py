@@ -3,8 +3,7 @@
 Only one thread at a time makes batches of what is due and offers them to the transport, so requests leave in the order
 in which the delivery machine made them. Usually that is the sender thread. A caller that produces a lone record may
 send it itself, which saves waking the sender thread. Where the only server shares memory, so that a send is just a
-short notice, a caller may also send its table, and a link's thread what the answer it has read makes room for
-(docs/decisions/0008).
+short notice, a caller may also send its table, and a link's thread what the answer it has read makes room for.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@
 | `groups` | members and clients to group coordinators |
 
 An *action* is one request and one reply. An *exchange* is a stream each way, opened by a `Hello` and answered by a
-`Welcome`; rows of Arrow travel beside its messages. docs/protocol.md describes every message, and a test sees to it.
+`Welcome`; rows of Arrow travel beside its messages.
 
 Ids: `topic_id` is the 16 bytes of the topic's UUID. Timestamps are ms since the epoch. Offsets count records.
 """

@@ -1,4 +1,4 @@
-"""What members, clients and group coordinators say to each other (KIP-848's shape; docs/protocol.md, Groups)."""
+"""What members, clients and group coordinators say to each other (KIP-848's shape)."""
 
 from __future__ import annotations
 
