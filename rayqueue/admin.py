@@ -116,7 +116,7 @@ class AdminClient(AdminGroups):
         self.close()
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("an AdminClient holds connections and is not pickled: make one where it is used")
+        raise TypeError("An AdminClient cannot be pickled. Create it in the process that uses it.")
 
     def close(self) -> None:
         """Closes the connections. Further calls have no effect."""
@@ -165,7 +165,9 @@ class AdminClient(AdminGroups):
                 raise
             differs = difference(self._client.topic(name, refresh=True), topic)
             if differs:
-                raise TopicAlreadyExists(f"topic {name!r} exists already, with {differs}") from None
+                raise TopicAlreadyExists(
+                    f"Topic {name!r} already exists with a different definition: {differs}."
+                ) from None
 
     def create_topics(self, topics: Sequence[NewTopic]) -> None:
         """Creates several topics in one request. The request is not atomic.
@@ -175,11 +177,11 @@ class AdminClient(AdminGroups):
                 lists the topics that were created.
         """
         if isinstance(topics, NewTopic) or not isinstance(topics, Iterable):
-            raise ConfigError(f"create_topics takes a list of NewTopic(name, partitions, ...), not {topics!r}")
+            raise ConfigError(f"create_topics takes a list of NewTopic objects, not {topics!r}.")
         specs = [topic_spec(topic) for topic in topics]
         doubled = sorted({spec.name for spec in specs if [other.name for other in specs].count(spec.name) > 1})
         if doubled:
-            raise TopicAlreadyExists(f"topic {doubled[0]!r} is asked for twice in one call: leave one out")
+            raise TopicAlreadyExists(f"Topic {doubled[0]!r} is listed twice. Remove one of the entries.")
         if specs:
             self._change("create_topics", CreateTopicsRequest(specs, CHANGE_TIMEOUT_MS))
 
@@ -192,8 +194,8 @@ class AdminClient(AdminGroups):
         names = [topic.name for topic in self._metadata().topics]
         if name not in names:
             near = difflib.get_close_matches(str(name), names, n=1)
-            hint = f"did you mean {near[0]!r}?" if near else "`rayqueue topic list` shows those that exist"
-            raise UnknownTopicOrPartition(f"there is no topic {name!r} to delete; {hint}")
+            hint = f"Did you mean {near[0]!r}?" if near else "Run `rayqueue topic list` to see all topics."
+            raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
         with contextlib.suppress(UnknownTopicOrPartition):  # a first try has deleted it, and its answer was lost
             self._change("delete_topics", DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
 
@@ -214,8 +216,7 @@ class AdminClient(AdminGroups):
         total = whole(partitions)
         if total is None or total <= present:
             raise InvalidPartitions(
-                f"topic {name!r} has {present} partitions: give a new total above that, not {partitions!r} "
-                "(partitions cannot be taken away)"
+                f"Topic {name!r} has {present} partitions. The new total must be greater than that, not {partitions!r}."
             )
         self._change("create_partitions", CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
 

@@ -110,7 +110,7 @@ def start(
     """
     handles.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
-        raise ConfigError(f"brokers is a number from 1, or None for one on every node, not {brokers!r}")
+        raise ConfigError(f"brokers must be a positive integer, or None for one broker on every node, not {brokers!r}.")
     parsed = None if config is None else BrokerConfig.parse(config)
     if parsed is not None:
         check_cluster_config(parsed)

@@ -71,7 +71,9 @@ class Consumer(Commits):
     ) -> None:
         names, given = split_arguments(topics, settings)
         if stop_at not in (None, "latest"):
-            raise ConfigError(f"stop_at is None or 'latest', not {stop_at!r} (iter_batches also takes offsets)")
+            raise ConfigError(
+                f"stop_at must be None or 'latest', not {stop_at!r}. To stop at specific offsets, use iter_batches."
+            )
         self._config = ConsumerConfig.parse(given)
         self._stop_at = stop_at
         self._guard = Guard()
@@ -275,7 +277,7 @@ class Consumer(Commits):
     if not TYPE_CHECKING:  # a type checker says so by itself
 
         def __aiter__(self) -> NoReturn:
-            raise TypeError("there are no asyncio clients yet: await asyncio.to_thread(consumer.poll, 1.0)")
+            raise TypeError("rayqueue has no asyncio client yet. Run the consumer loop in its own thread.")
 
     def iter_batches(
         self,
@@ -295,7 +297,7 @@ class Consumer(Commits):
                 assigned partition.
         """
         if format not in ("arrow", "pandas"):
-            raise ConfigError(f"format is 'arrow' or 'pandas', not {format!r}")
+            raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
         wanted = column_names(columns)
         count = None if max_records is None else positive(max_records, "max_records")
         return self._batches(format, wanted, count, stop_at or self._stop_at)
@@ -330,7 +332,7 @@ class Consumer(Commits):
         elif stop_at == "latest":
             ends_of = self._ends
         else:
-            raise ConfigError(f"stop_at is None, 'latest' or {{partition: offset}}, not {stop_at!r}")
+            raise ConfigError(f"stop_at must be None, 'latest' or a dict from partition to offset, not {stop_at!r}.")
         self._reader.let_go()
         return self._assignment.freeze(ends_of)
 
@@ -375,7 +377,7 @@ class Consumer(Commits):
         return f"Consumer({self._config.bootstrap_servers!r}, {state}{group})"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a Consumer cannot be pickled: make one in each process, with the same settings")
+        raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
 
 
 def _end(membership: Membership | None, engine: Engine) -> None:

@@ -77,8 +77,8 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
         def error(self) -> NoReturn:
             """Raises an `AttributeError` with advice for code that was written for confluent-kafka."""
             raise AttributeError(
-                "a Message has no error: poll() raises errors. Its parts are attributes: message.value, not "
-                "message.value()"
+                "Message has no error() method, because poll() raises errors. Its fields are attributes, so write "
+                "message.value instead of message.value()."
             )
 
     def __repr__(self) -> str:

@@ -207,12 +207,12 @@ class Producer:
         row, size = topic.checker.check(row)
         if headers is not None:
             raise SchemaMismatch(
-                f"topic {topic.name!r} is typed and has no headers: leave them out, or make them a column"
+                f"Topic {topic.name!r} is typed and does not support headers. Store them in a column instead."
             )
         own = row.get(topic.key_column) if topic.key_column is not None else None
         if key is not None and key != own:
             where = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
-            raise SchemaMismatch(f"topic {topic.name!r} is typed and {where}: leave key= out")
+            raise SchemaMismatch(f"Topic {topic.name!r} is typed and {where}. Omit the key argument.")
         return row, RECORD_OVERHEAD + size, row.get(topic.route_column) if topic.route_column is not None else None
 
     def _partition(self, topic: ProducerTopic, key: Any, partition: int | None) -> int:
@@ -220,15 +220,13 @@ class Producer:
         if partition is None:
             return -1 if topic.function is None else call_partitioner(topic, key)
         if isinstance(partition, bool) or not isinstance(partition, (int, np.integer)) or partition < 0:
-            raise UnknownTopicOrPartition(
-                f"a partition is a number from 0, not {partition!r}: leave it out, and the topic's partitioner chooses"
-            )
+            raise UnknownTopicOrPartition(f"partition must be a non-negative integer or None, not {partition!r}.")
         if partition >= topic.partitions:
             self._pipeline.refresh_topic(topic)
         if partition >= topic.partitions:
             raise UnknownTopicOrPartition(
-                f"topic {topic.name!r} has partitions 0 to {topic.partitions - 1}, not {partition}: add some with "
-                f"`rayqueue topic add-partitions {topic.name}`"
+                f"Topic {topic.name!r} has partitions 0 to {topic.partitions - 1}, not {partition}. To add "
+                f"partitions, run `rayqueue topic add-partitions {topic.name} TOTAL`."
             )
         return int(partition)
 
@@ -340,14 +338,14 @@ class Producer:
         left = pipeline.buffer.undelivered()
         if left:
             warnings.warn(
-                f"a Producer was forgotten with {left} records undelivered: close() it, or use a with block",
+                f"A Producer was garbage collected with {left} undelivered records. Call close(), or use a with block.",
                 ResourceWarning,
                 stacklevel=2,
             )
         pipeline.close_when_flushed()
 
     def __reduce__(self) -> Any:
-        raise TypeError("a Producer cannot be pickled: make one in the process that needs it, with the same settings")
+        raise TypeError("A Producer cannot be pickled. Create it in the process that uses it.")
 
     def __repr__(self) -> str:
         state = "closed, " if self._pipeline.is_closed else ""

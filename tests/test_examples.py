@@ -63,7 +63,7 @@ def test_demo_reads_back_every_flight(demo: Demo) -> None:
     demo.assert_cleaned_up()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:

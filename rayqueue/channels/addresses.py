@@ -19,12 +19,14 @@ def parse_addresses(servers: str) -> list[tuple[str, int]]:
         host, _, port = text.rpartition(":")
         if not host or "/" in host or not port.isdigit() or not 0 < int(port) < 65536:
             raise ConfigError(
-                f"bootstrap.servers entry {entry.strip()!r} is not host:port, such as 127.0.0.1:9500: `rayqueue "
-                "status` prints it, and where Ray is connected it may be left out"
+                f"The bootstrap.servers entry {entry.strip()!r} must have the form host:port. Run `rayqueue status` "
+                "to see the cluster's address."
             )
         found.append((host.strip("[]"), int(port)))
     if not found:
-        raise ConfigError("bootstrap.servers is empty: give host:port,... (`rayqueue status` prints it), or 'auto'")
+        raise ConfigError(
+            "bootstrap.servers is empty. Set it to 'auto', or to the address that `rayqueue status` prints."
+        )
     return found
 
 

@@ -47,8 +47,8 @@ def check_fork() -> None:
     """Raises RayQueueError in a child of a process that had a client before the fork: there gRPC hangs or aborts."""
     if _Process.forked:
         raise RayQueueError(
-            "this process was forked from one that had used a rayqueue client, and gRPC does not survive that: start "
-            "it with multiprocessing's 'spawn' (or 'forkserver') method, or fork before the first client is used"
+            "This process was forked after its parent had used a rayqueue client, which gRPC does not support. Use "
+            "multiprocessing's 'spawn' or 'forkserver' start method, or fork before you use the first client."
         )
 
 
@@ -70,8 +70,8 @@ def translate(error: BaseException, where: str) -> RayQueueError:
         return BrokerNotAvailable(f"{where} cannot be reached ({_first_line(error)})")
     if isinstance(error, NotImplementedError):
         return ProtocolError(
-            f"{where} is not a rayqueue server of this version: is it Ray's own address? `rayqueue status` prints "
-            f"the cluster's ({_first_line(error)})"
+            f"{where} is not a rayqueue server of this version ({_first_line(error)}). Run `rayqueue status` to see "
+            "the cluster's address, which differs from Ray's."
         )
     return BrokerNotAvailable(f"talking to {where} failed: {_first_line(error)}")
 

@@ -37,7 +37,7 @@ def topic_partition(given: Any) -> TopicPartition:
     tp = TopicPartition(*given) if isinstance(given, tuple) and 2 <= len(given) <= 3 else given
     if isinstance(tp, TopicPartition) and isinstance(tp.topic, str) and (number := whole(tp.partition)) is not None:
         return TopicPartition(tp.topic, number, tp.offset, tp.metadata, tp.leader_epoch)
-    raise ConfigError(f"a partition is TopicPartition(topic, partition), not {given!r}")
+    raise ConfigError(f"Expected a TopicPartition or a (topic, partition) tuple, not {given!r}.")
 
 
 def is_single(given: Any) -> bool:
@@ -62,7 +62,7 @@ def topic_names(given: Any) -> list[str]:
         ConfigError: they are no list. InvalidTopic: one cannot be a topic's.
     """
     if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise ConfigError(f"topics are a list of names, such as ['clicks'], not {given!r}")
+        raise ConfigError(f"Expected a list of topic names, such as ['clicks'], not {given!r}.")
     names = list(given)
     for name in names:
         check_topic_name(name)
@@ -86,13 +86,13 @@ def start_of(tp: TopicPartition) -> int | str | None:
         return None
     offset = whole(tp.offset)
     if offset is None:
-        raise ConfigError(f"an offset is a whole number, OFFSET_BEGINNING or OFFSET_END, not {tp.offset!r}")
+        raise ConfigError(f"An offset must be an integer, OFFSET_BEGINNING or OFFSET_END, not {tp.offset!r}.")
     if offset == OFFSET_BEGINNING:
         return "earliest"
     if offset == OFFSET_END:
         return "latest"
     if offset < 0:
-        raise OffsetOutOfRange(f"offsets start at 0; {offset} is neither one, nor OFFSET_BEGINNING, nor OFFSET_END")
+        raise OffsetOutOfRange(f"An offset must be at least 0, OFFSET_BEGINNING or OFFSET_END, not {offset}.")
     return offset
 
 
@@ -105,7 +105,7 @@ def text_of(given: Any, what: str) -> str:
     try:
         return text(given)
     except ValueError as error:
-        raise ConfigError(f"{what} is {error}, not {given!r}") from None
+        raise ConfigError(f"{what} must be {error}, not {given!r}.") from None
 
 
 def timeout_of(timeout: float | None) -> float | None:
@@ -117,7 +117,7 @@ def timeout_of(timeout: float | None) -> float | None:
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, (int, float, Real)) or timeout != timeout:
-        raise ConfigError(f"timeout is a number of seconds, or None to wait for ever, not {timeout!r}")
+        raise ConfigError(f"timeout must be a number of seconds, or None to wait indefinitely, not {timeout!r}.")
     return None if timeout < 0 else min(float(timeout), 1e8)
 
 
@@ -129,7 +129,7 @@ def positive(value: Any, name: str) -> int:
     """
     number = whole(value)
     if number is None or number < 1:
-        raise ConfigError(f"{name} is a whole number above 0, not {value!r}")
+        raise ConfigError(f"{name} must be a positive integer, not {value!r}.")
     return number
 
 
@@ -143,7 +143,7 @@ def column_names(columns: Any) -> tuple[str, ...] | None:
         return None
     names = (columns,) if isinstance(columns, str) else tuple(columns)
     if not names or not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
-        raise ConfigError(f"columns is a list of different column names, or None for all, not {columns!r}")
+        raise ConfigError(f"columns must be a list of distinct column names, or None for all columns, not {columns!r}.")
     return names
 
 
@@ -156,5 +156,5 @@ def timestamp_ms(when: Any) -> int:
     """
     ms = epoch_ms(when) if isinstance(when, datetime) else whole(when)
     if ms is None or ms < 0:
-        raise ConfigError(f"a time is a datetime or whole ms since the epoch, not {when!r}")
+        raise ConfigError(f"A time must be a datetime or an integer in milliseconds since the epoch, not {when!r}.")
     return ms

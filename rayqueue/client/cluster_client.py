@@ -92,7 +92,7 @@ class ClusterClient:
         """The connection to a broker, shared by all who ask."""
         with self._lock:
             if self._closed:
-                raise RayQueueError("this client is closed: make a new one")
+                raise RayQueueError("The client is closed. Create a new one.")
             key = (host, port)
             if key not in self._channels:
                 connect_s = self._config.socket_connection_setup_timeout_ms / 1000
@@ -102,16 +102,14 @@ class ClusterClient:
     def data_channel(self, host: str, port: int) -> DataChannel:
         """Makes connections to a replica actor or the coordinator."""
         if self._closed:
-            raise RayQueueError("this client is closed: make a new one")
+            raise RayQueueError("The client is closed. Create a new one.")
         return DataChannel(host, port, self._token, self._config.socket_connection_setup_timeout_ms / 1000)
 
     def check_process(self) -> None:
         """Refuses to work in a forked child: neither threads nor gRPC survive a fork."""
         if self.is_forked:
             check_fork()
-            raise RayQueueError(
-                "this client was made in the parent process and does not survive a fork: make a new one in the child"
-            )
+            raise RayQueueError("A client cannot be used after a fork. Create a new one in the child process.")
 
     @property
     def is_forked(self) -> bool:
@@ -158,7 +156,7 @@ class ClusterClient:
                 attempt += 1
                 if not self._told and time.monotonic() - began > SILENCE_MAX_S:
                     self._told = True
-                    log.warning("still trying: %s", error)
+                    log.warning("Still retrying after an error: %s", error)
                 time.sleep(wait)
 
     def call_broker(
@@ -199,7 +197,7 @@ class ClusterClient:
                 self._shunned[host, port] = time.monotonic() + SHUN_S
         tried = ", ".join(f"{host}:{port}" for host, port in addresses)
         raise BrokerNotAvailable(
-            f"no broker answers at {tried}: is the cluster up, and is that its address? `rayqueue status` shows both"
+            f"Cannot reach a broker at {tried}. Run `rayqueue status` to check the cluster and its address."
         ) from last
 
     def call_coordinator(self, action: str, request: Any, reply: type[T], timeout_s: float | None = None) -> T:
@@ -237,7 +235,8 @@ class ClusterClient:
                     self._learn(answer, topics)
                 elif topics != []:
                     raise BrokerNotAvailable(
-                        "only brokers answer that are cut off from the coordinators: `rayqueue status` says more"
+                        "All reachable brokers have lost their connection to the coordinators. Run `rayqueue status` "
+                        "for details."
                     )
 
         newest = self._newest[1] if topics != [] else -1
@@ -304,6 +303,6 @@ class ClusterClient:
             info = self.topic(topic, refresh=True)
         if not 0 <= partition < len(info.partitions):
             raise UnknownTopicOrPartition(
-                f"topic {topic!r} has partitions 0 to {len(info.partitions) - 1}, not {partition}"
+                f"Topic {topic!r} has partitions 0 to {len(info.partitions) - 1}, not {partition}."
             )
         return info.partitions[partition]

@@ -114,7 +114,7 @@ def _by_leader(
         info = client.partition(question.topic, question.partition)
         if info.leader < 0 or not info.port:
             outcomes[place] = NotLeaderOrFollower(
-                f"{question.where} has no leader now; `rayqueue status` says which brokers are down"
+                f"{question.where} has no leader. Run `rayqueue status` to see which brokers are offline."
             )
             continue
         found.setdefault((info.host, info.port), []).append((place, topics[question.topic].topic_id))

@@ -101,7 +101,7 @@ class OffsetConsumer(Consumer):
                     raise self._gone(cursor, cursor.log_start, cursor.high_watermark) from error
             raise
         if self.topic not in self._machine.leaders.topics:
-            raise UnknownTopicOrPartition(f"topic {self.topic!r} was deleted: the stream ends")
+            raise UnknownTopicOrPartition(f"Topic {self.topic!r} was deleted.")
 
     def _at_work(self) -> list[Cursor]:
         return [c for c in self._machine.cursors.values() if c.position is not None and not c.paused and not c.error]
@@ -142,6 +142,7 @@ class OffsetConsumer(Consumer):
 
     def _gone(self, cursor: Cursor, low: int, high: int) -> OffsetOutOfRange:
         return OffsetOutOfRange(
-            f"group {self._config.group_id!r} was to go on at offset {cursor.position} of {cursor.topic}-"
-            f"{cursor.partition}, which holds {low} to {high - 1}: on_missing='earliest' takes what there is"
+            f"Group {self._config.group_id!r} cannot resume at offset {cursor.position} of "
+            f"{cursor.topic}-{cursor.partition}, which has offsets {low} to {high - 1}. Pass on_missing='earliest' to "
+            "read the remaining records."
         )

@@ -253,5 +253,5 @@ def _mapping(given: Any) -> Mapping[str, Any]:
         return given
     dump = getattr(given, "model_dump", None)
     if dump is None:
-        raise ConfigError(f"config is a dict or a pydantic model, not {type(given).__name__}")
+        raise ConfigError(f"config must be a dict or a pydantic model, not {type(given).__name__}.")
     return dict(dump(exclude_unset=True))

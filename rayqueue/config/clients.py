@@ -42,7 +42,7 @@ def _addresses(value: Any) -> str:
 def _cluster_name(value: Any) -> str:
     """What `start` returns is no name, though it suggests itself."""
     if not isinstance(value, str):
-        raise ValueError("a cluster's name, such as 'default'")
+        raise ValueError("the name of a cluster, such as 'default'")
     return text(value)
 
 
@@ -125,7 +125,7 @@ def _offset_reset(value: Any) -> str:
 
 def _group_id(value: Any) -> str:
     if not isinstance(value, str) or not 1 <= len(value) <= GROUP_ID_CHARS_MAX:
-        raise ValueError(f"text of 1 to {GROUP_ID_CHARS_MAX} characters")
+        raise ValueError(f"a string of 1 to {GROUP_ID_CHARS_MAX} characters")
     return text(value)
 
 
@@ -411,8 +411,9 @@ class ProducerConfig(CommonConfig):
         linger, delivery = values["linger_ms"], values["delivery_timeout_ms"]
         if delivery < linger:
             raise ConfigError(
-                f"delivery.timeout.ms={delivery} is below linger.ms={linger:g}: a record would be given up before it "
-                f"is sent. Make it at least linger.ms + request.timeout.ms={linger + values['request_timeout_ms']:g}"
+                f"delivery.timeout.ms={delivery} is less than linger.ms={linger:g}, so records would expire before "
+                f"they are sent. Set it to at least {linger + values['request_timeout_ms']:g} (linger.ms + "
+                "request.timeout.ms)."
             )
         asked = values["enable_idempotence"]
         lost = _against_idempotence(values) if asked is None and values["acks"] == -1 else ""
@@ -431,13 +432,11 @@ def _against_idempotence(values: Mapping[str, Any]) -> str:
 
 def _check_idempotence(values: Mapping[str, Any]) -> None:
     if values["acks"] != -1:
-        raise ConfigError("enable.idempotence needs acks=all: leave acks out, or set enable.idempotence=False")
+        raise ConfigError("enable.idempotence requires acks=all. Omit acks, or set enable.idempotence=False.")
     if values["retries"] == 0:
-        raise ConfigError(
-            "enable.idempotence needs retries above 0: leave retries out, or set enable.idempotence=False"
-        )
+        raise ConfigError("enable.idempotence requires retries above 0. Omit retries, or set enable.idempotence=False.")
     if values["max_in_flight"] > 5:
-        raise ConfigError("enable.idempotence needs max.in.flight of at most 5, as many as the log remembers")
+        raise ConfigError("enable.idempotence requires max.in.flight to be at most 5.")
 
 
 @dataclass(frozen=True)
@@ -479,8 +478,8 @@ class ConsumerConfig(CommonConfig):
         if 3 * heartbeat > session:
             if "heartbeat.interval.ms" in named:
                 raise ConfigError(
-                    f"heartbeat.interval.ms={heartbeat} is too rare for session.timeout.ms={session}: a third of that "
-                    f"({session // 3}) at most, so that a heartbeat or two may be lost"
+                    f"heartbeat.interval.ms={heartbeat} is too long for session.timeout.ms={session}. Set it to at "
+                    f"most {session // 3}, a third of the session timeout."
                 )
             values["heartbeat_interval_ms"] = max(10, session // 3)
         return cls(**values)
@@ -490,7 +489,7 @@ def _check_alone(named: set[str], values: Mapping[str, Any]) -> None:
     """A setting that would be without effect is refused; to commit nothing is what a consumer without a group does."""
     for name in _OF_GROUPS:
         if name in named and not (name == "enable.auto.commit" and not values["enable_auto_commit"]):
-            raise ConfigError(f"{name} is for members of a group: set group.id too, or leave {name} out")
+            raise ConfigError(f"{name} applies only to consumer groups. Set group.id, or omit {name}.")
 
 
 def _attributes(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any]:

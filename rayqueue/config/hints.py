@@ -1,4 +1,4 @@
-"""What is said of a setting that there is not: which one was meant, or where it belongs."""
+"""Advice for the error about an unknown setting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TABLES = {
     "broker": BROKER_SETTINGS,
 }
 
-# What Kafka's clients call otherwise.
+# The names that Kafka clients use for settings that rayqueue has under a different name.
 OTHER_NAMES = {
     "metadata.broker.list": "bootstrap.servers",
     "brokers": "bootstrap.servers",
@@ -28,38 +28,40 @@ OTHER_NAMES = {
     "max.in.flight.requests.per.connection": "max.in.flight",
     "partition.assignment.strategy": "partition.assignment",
 }
-# What is no setting here: by name, or by what the name begins with.
-WITHOUT = {
-    "enable.partition.eof": 'poll gives None at the end; iteration ends there with stop_at="latest"',
-    "consumer.timeout.ms": 'iteration ends at the end of the log with stop_at="latest"; poll takes a timeout',
-    "enable.auto.offset.store": "with enable.auto.commit=false, commit(message) commits when you say so",
-    "num.partitions": "a topic's are create_topic(name, partitions=...)",
-    "partitions": "a topic's are create_topic(name, partitions=...), and create_partitions(name, total) adds some",
-    "replication.factor": "a topic's is create_topic(name, replication_factor=...), and reassign_partitions changes it",
-    "topic": "topics are no settings: Consumer('clicks', ...), produce('clicks', value)",
-    "topics": "topics are no settings: Consumer('clicks', ...), produce('clicks', value)",
-    "security.": "there is no TLS or SASL yet; a cluster asks for a token at most (token=)",
-    "sasl.": "there is no TLS or SASL yet; a cluster asks for a token at most (token=)",
-    "ssl.": "there is no TLS or SASL yet; a cluster asks for a token at most (token=)",
+_NO_TLS = "rayqueue does not support TLS or SASL yet. Clients authenticate with the setting 'token'."
+_TOPIC_IS_AN_ARGUMENT = "Pass the topic as an argument, as in Consumer('clicks') or produce('clicks', value)."
+# Advice for Kafka settings that have no equivalent. A key that ends with a dot matches every name with that prefix.
+UNSUPPORTED = {
+    "enable.partition.eof": 'Pass stop_at="latest" to end a loop at the end of the log.',
+    "consumer.timeout.ms": 'Pass stop_at="latest" to end a loop at the end of the log, or call poll() with a timeout.',
+    "enable.auto.offset.store": "Set enable.auto.commit=false, and call commit(message) after processing.",
+    "num.partitions": "Pass partitions to create_topic().",
+    "partitions": "Pass partitions to create_topic(), or call create_partitions() to add partitions.",
+    "replication.factor": "Pass replication_factor to create_topic(), or call reassign_partitions() to change it.",
+    "topic": _TOPIC_IS_AN_ARGUMENT,
+    "topics": _TOPIC_IS_AN_ARGUMENT,
+    "security.": _NO_TLS,
+    "sasl.": _NO_TLS,
+    "ssl.": _NO_TLS,
 }
 
 
 def hint(name: str, known: Iterable[str], what: str) -> str:
-    """The end of the message about a setting that is not among those known.
+    """Returns a sentence of advice for the error about an unknown setting.
 
     Args:
-        name: dotted.
-        known: the names that there are.
-        what: whose settings they are: "producer", "topic", ...
+        name: The dotted name of the unknown setting.
+        known: The names of the valid settings.
+        what: The kind of setting, such as "producer" or "topic".
     """
-    known = sorted({*known, *TOPIC_SETTINGS} if what == "broker" else known)  # a cluster takes defaults of topics
+    known = sorted({*known, *TOPIC_SETTINGS} if what == "broker" else known)  # Brokers also accept topic defaults.
     if OTHER_NAMES.get(name) in known:
-        return f"here it is {OTHER_NAMES[name]!r}"
-    for start, instead in WITHOUT.items():
-        if name == start or (start.endswith(".") and name.startswith(start)):
-            return instead
+        return f"The equivalent in rayqueue is {OTHER_NAMES[name]!r}."
+    for prefix, advice in UNSUPPORTED.items():
+        if name == prefix or (prefix.endswith(".") and name.startswith(prefix)):
+            return advice
     owners = [owner for owner, table in TABLES.items() if name in table and owner != what]
     if owners:
-        return f"that is a setting of a {owners[0]}"
+        return f"It is a {owners[0]} setting."
     near = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
-    return f"did you mean {near[0]!r}?" if near else f"known are {', '.join(known)}"
+    return f"Did you mean {near[0]!r}?" if near else f"The valid settings are {', '.join(known)}."

@@ -18,13 +18,13 @@ _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 def check_topic_name(name: str) -> None:
     """Raises InvalidTopic unless the name can be a topic's (Kafka's rule)."""
     if not isinstance(name, str):
-        raise InvalidTopic(f"a topic's name is a str, not {type(name).__name__}")
+        raise InvalidTopic(f"A topic name must be a str, not {type(name).__name__}.")
     if name in (".", ".."):
-        raise InvalidTopic(f"a topic cannot be called {name!r}: choose another name")
+        raise InvalidTopic(f"{name!r} is not a valid topic name. Choose a different name.")
     if not _NAME.fullmatch(name):
         shown = name if len(name) <= 60 else name[:57] + "..."
-        instead = "a pattern to subscribe to begins with '^'" if "*" in name else "choose another name"
+        instead = " A subscription pattern must start with '^'." if "*" in name else ""
         raise InvalidTopic(
-            f"the topic name {shown!r} is not 1 to {MAX_NAME_LENGTH} characters from a-z, A-Z, 0-9, '.', '_', '-': "
-            + instead
+            f"{shown!r} is not a valid topic name. Use 1 to {MAX_NAME_LENGTH} characters from a-z, A-Z, 0-9, "
+            f"'.', '_' and '-'.{instead}"
         )

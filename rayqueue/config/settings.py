@@ -159,7 +159,7 @@ def text(value: Any) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise ValueError("text in Unicode") from None
+        raise ValueError("valid Unicode") from None
     return value
 
 
@@ -170,7 +170,7 @@ def token(value: Any) -> str:
         ConfigError: it is none. Unlike the errors of other settings, this one does not show the value.
     """
     if not (isinstance(value, str) and value.isascii() and value.isprintable()):
-        raise ConfigError("token (or RAYQUEUE_TOKEN) must be text of printable ASCII, without a line break")
+        raise ConfigError("token (or RAYQUEUE_TOKEN) must consist of printable ASCII characters, without a line break.")
     return value
 
 
@@ -194,9 +194,9 @@ def resolve(settings: Table, key: str, what: str) -> Setting:
     if setting is None:
         from rayqueue.config.hints import hint  # it knows all tables, which are made with this module
 
-        raise ConfigError(f"unknown {what} setting {key!r}: {hint(key.replace('_', '.'), settings, what)}")
+        raise ConfigError(f"Unknown {what} setting {key!r}. {hint(key.replace('_', '.'), settings, what)}")
     if setting.later:
-        raise ConfigError(f"the {what} setting {setting.name!r} is not available yet: {setting.later}")
+        raise ConfigError(f"The {what} setting {setting.name!r} is not available, because {setting.later}.")
     return setting
 
 
@@ -207,14 +207,14 @@ def merge(config: Mapping[str, Any] | None, keywords: Mapping[str, Any]) -> dict
         ConfigError: the same setting stands in both with two values.
     """
     if config is not None and not isinstance(config, Mapping):
-        where = "an address is bootstrap_servers=..., the name of a cluster cluster=..."
-        raise ConfigError(f"settings are a dict or keyword arguments, not {type(config).__name__}: {where}")
+        where = "Pass an address as bootstrap_servers, or the name of a cluster as cluster."
+        raise ConfigError(f"Settings must be a dict or keyword arguments, not {type(config).__name__}. {where}")
     merged: dict[str, Any] = dict(config or {})
     spelled = {key.replace("_", "."): key for key in merged}
     for key, value in keywords.items():
         other = spelled.get(key.replace("_", "."))
         if other is not None and merged[other] != value:
-            raise ConfigError(f"{key!r} is given twice, as {merged[other]!r} and {value!r}")
+            raise ConfigError(f"The setting {key!r} is given twice, as {merged[other]!r} and as {value!r}.")
         if other is None:
             merged[key] = value
     return merged
@@ -239,7 +239,7 @@ def parse(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any
         except ConfigError:
             raise
         except ValueError as error:
-            raise ConfigError(f"{setting.name} must be {error}, not {value!r}") from None
+            raise ConfigError(f"{setting.name} must be {error}, not {value!r}.") from None
     return values
 
 

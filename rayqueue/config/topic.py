@@ -198,12 +198,13 @@ class TopicConfig:
         values = parse(TOPIC_SETTINGS, given, "topic")
         if values["min.compaction.lag.ms"] > values["max.compaction.lag.ms"]:
             raise ConfigError(
-                f"min.compaction.lag.ms {values['min.compaction.lag.ms']} is above max.compaction.lag.ms "
-                f"{values['max.compaction.lag.ms']}: records cannot be left alone for longer than they may wait"
+                f"min.compaction.lag.ms ({values['min.compaction.lag.ms']}) must not exceed max.compaction.lag.ms "
+                f"({values['max.compaction.lag.ms']})."
             )
         if values["partition.by"] and values["partitioner"] not in BY_HASH:
             raise ConfigError(
-                f"partition.by routes by hash, but partitioner is {values['partitioner']!r}: leave one of the two out"
+                f"partition.by requires a hashing partitioner, but partitioner is {values['partitioner']!r}. Omit one "
+                "of the two settings."
             )
         return cls(**{s.attribute: values[s.name] for s in TOPIC_SETTINGS.values()})
 

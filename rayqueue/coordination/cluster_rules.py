@@ -20,12 +20,11 @@ def check_cluster_config(config: BrokerConfig) -> None:
     """Raises ConfigError when settings contradict each other."""
     checked_overrides(config.topic_defaults, config.socket_request_max_bytes)
     if config.topic_defaults.get("partition.by"):
-        raise ConfigError("partition.by names a column of one topic: set it at the topic, not for the whole cluster")
+        raise ConfigError("partition.by cannot be set for the whole cluster. Set it on the topic.")
     insync = config.topic_defaults.get("min.insync.replicas")
     replicas = config.default_replication_factor or DEFAULT_REPLICAS_MAX
     check_min_insync(insync, replicas, "the cluster (default.replication.factor)")
     if config.port > PORT_MAX:
         raise ConfigError(
-            f"port {config.port} leaves no room for the ports above it, which coordinator and replica actors take: "
-            f"use one up to {PORT_MAX}"
+            f"port must be at most {PORT_MAX}, not {config.port}, because the other processes use the ports above it."
         )

@@ -90,11 +90,11 @@ class Placement:
     def check(self, replication_factor: int) -> None:
         """Raises InvalidReplicationFactor unless so many brokers are alive."""
         if replication_factor < 1:
-            raise InvalidReplicationFactor(f"a replication factor is at least 1, not {replication_factor}")
+            raise InvalidReplicationFactor(f"The replication factor must be at least 1, not {replication_factor}.")
         if replication_factor > len(self._brokers):
             raise InvalidReplicationFactor(
-                f"replication factor {replication_factor} needs {replication_factor} brokers, and the cluster has "
-                f"{len(self._brokers)} alive: lower it, or start more brokers"
+                f"Replication factor {replication_factor} requires {replication_factor} brokers, but the number of "
+                f"online brokers is {len(self._brokers)}. Lower it, or start more brokers."
             )
 
     def _by_load(self, broker: BrokerRecord) -> tuple[int, int]:

@@ -27,13 +27,13 @@ def check_name(name: str) -> None:
     """Raises InvalidTopic unless the name can be a topic's."""
     check_topic_name(name)
     if name in INTERNAL_TOPICS:
-        raise InvalidTopic(f"the topic name {name!r} is reserved: choose another name")
+        raise InvalidTopic(f"The topic name {name!r} is reserved. Choose a different name.")
 
 
 def check_not_internal(name: str, what: str) -> None:
     """Raises InvalidTopic for a topic of the cluster's own; what: that is not done with it."""
     if name in INTERNAL_TOPICS:
-        raise InvalidTopic(f"{name!r} is rayqueue's own and cannot be {what}")
+        raise InvalidTopic(f"{name!r} is an internal topic and cannot be {what}.")
 
 
 def check_partitions(partitions: int, present: int, limit: int) -> None:
@@ -43,10 +43,10 @@ def check_partitions(partitions: int, present: int, limit: int) -> None:
         partitions: those to add. present: those of the whole cluster. limit: `max.partitions`.
     """
     if partitions < 1:
-        raise InvalidPartitions(f"a topic has at least 1 partition, not {partitions}")
+        raise InvalidPartitions(f"A topic must have at least 1 partition, not {partitions}.")
     if present + partitions > limit:
         raise InvalidPartitions(
-            f"{partitions} more partitions are too many: the cluster has {present} and takes {limit} (max.partitions)"
+            f"Cannot add {partitions} partitions. The cluster has {present}, and max.partitions is {limit}."
         )
 
 
@@ -61,12 +61,12 @@ def checked_overrides(given: Mapping[str, str], max_request_bytes: int) -> dict[
     for key, value in given.items():
         name = topic_setting_name(key)
         if name in checked:
-            raise ConfigError(f"{name!r} is given twice: leave one of the two out")
+            raise ConfigError(f"The setting {name!r} is given twice. Remove one of them.")
         checked[name] = to_text(TOPIC_SETTINGS[name].check(value))
     if int(checked.get("max.message.bytes", 0)) > max_request_bytes:
         raise ConfigError(
-            f"max.message.bytes {checked['max.message.bytes']} is above {max_request_bytes}, the largest request that "
-            "brokers take (socket.request.max.bytes): lower it, or start the brokers with a larger one"
+            f"max.message.bytes={checked['max.message.bytes']} exceeds the brokers' "
+            f"socket.request.max.bytes={max_request_bytes}. Lower it, or restart the cluster with a higher limit."
         )
     return checked
 
@@ -79,8 +79,8 @@ def check_min_insync(configured: str | None, replicas: int, what: str) -> None:
     """
     if configured is not None and int(configured) > replicas:
         raise ConfigError(
-            f"min.insync.replicas {configured} is above the replication factor of {what}, {replicas}: an append with "
-            f"acks=all could never succeed; set it to at most {replicas}"
+            f"min.insync.replicas={configured} exceeds the replication factor of {what}, so no write with acks=all "
+            f"could succeed. Set it to at most {replicas}."
         )
 
 
@@ -88,8 +88,8 @@ def check_compaction(policy: str | None, typed: bool, key_column: str) -> None:
     """Raises ConfigError when a topic without keys is to be compacted. policy: `cleanup.policy` as set, or None."""
     if typed and not key_column and policy is not None and "compact" in policy:
         raise ConfigError(
-            f"cleanup.policy {policy} keeps the newest record of each key, and this typed topic has no key column: "
-            "create it with key_column, or leave cleanup.policy at delete"
+            f"cleanup.policy={policy} requires record keys, but this typed topic has no key column. Create it with "
+            "key_column, or use cleanup.policy=delete."
         )
 
 
@@ -101,9 +101,13 @@ def check_key_columns(columns: Mapping[str, bool], typed: bool, key_column: str,
     """
     if not typed:
         if key_column:
-            raise SchemaMismatch(f"key_column {key_column!r} needs a typed topic: give a schema, or leave it out")
+            raise SchemaMismatch(
+                f"key_column {key_column!r} requires a typed topic. Provide a schema, or omit key_column."
+            )
         if partition_by:
-            raise ConfigError(f"partition.by {partition_by!r} needs a typed topic: give a schema, or leave it out")
+            raise ConfigError(
+                f"partition.by {partition_by!r} requires a typed topic. Provide a schema, or omit partition.by."
+            )
         return
     problem = _problem(columns, key_column)
     if problem:

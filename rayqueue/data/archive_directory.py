@@ -150,8 +150,8 @@ class ArchiveDirectory:
             file = ArchivedFile.of_name(info.base_name)
             if file is None or file.topic != self._topic:
                 raise ArchiveMismatch(
-                    f"{self._path} has {info.base_name}, which is no archive of topic {self._topic!r}: give each topic "
-                    "a directory of its own"
+                    f"{self._path} contains {info.base_name}, which is not part of an archive of topic "
+                    f"{self._topic!r}. Use a separate directory for each topic."
                 )
             yield file
 
@@ -170,6 +170,6 @@ class ArchiveDirectory:
             facts = facts_of(pq.read_metadata(opened).metadata)
         if facts is None or facts["topic_id"] != self._topic_id:
             raise ArchiveMismatch(
-                f"{self._path} has records of an older topic {self._topic!r}, which was deleted and created again: "
-                "archive this one elsewhere"
+                f"{self._path} contains the archive of an earlier topic named {self._topic!r}, which was deleted. Use "
+                "a different directory."
             )

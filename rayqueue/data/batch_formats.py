@@ -25,11 +25,11 @@ def converter(format: BatchFormat) -> Callable[[pa.Table], Any]:
         try:
             import torch
         except ImportError as error:
-            raise ConfigError("format='torch' needs PyTorch, which is not installed here: pip install torch") from error
+            raise ConfigError("format='torch' requires PyTorch. Run `pip install torch`.") from error
         return lambda table: {name: _tensor(torch, table[name], name) for name in table.column_names}
     formats: dict[str, Callable[[pa.Table], Any]] = {"arrow": _same, "pandas": frame_of, "numpy": _arrays}
     if format not in formats:
-        raise ConfigError(f"format is 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}")
+        raise ConfigError(f"format must be 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}.")
     return formats[format]
 
 
@@ -75,8 +75,8 @@ def _tensor(torch: Any, column: pa.ChunkedArray, name: str) -> Any:
         array = array.view(np.int64)
     if array.dtype.kind not in "biuf":
         raise SchemaMismatch(
-            f"column {name!r} is {column.type}, and there are no tensors of that: name those you want with columns=, "
-            "or make tensors of it with collate="
+            f"Column {name!r} has type {column.type}, which cannot be converted to a tensor. Exclude it with "
+            "columns=, or convert it with collate=."
         )
     # A copy: what Arrow shares lies in read-only files, and to write to a tensor on them would end the process.
     return torch.from_numpy(array.copy())
@@ -84,6 +84,6 @@ def _tensor(torch: Any, column: pa.ChunkedArray, name: str) -> Any:
 
 def _null(column: pa.ChunkedArray, name: str) -> SchemaMismatch:
     return SchemaMismatch(
-        f"column {name!r} has {column.null_count} nulls, for which an array of {column.type} has no value: fill them "
-        "with collate= and format='arrow'"
+        f"Column {name!r} has {column.null_count} nulls, which an array of {column.type} cannot represent. Use "
+        "format='arrow' and fill them with collate=."
     )

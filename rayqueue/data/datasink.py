@@ -73,12 +73,13 @@ def write_topic(
     """
     if not isinstance(dataset, Dataset):
         raise ConfigError(
-            f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}: produce_batch takes tables and lists"
+            f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}. Use Producer.produce_batch for "
+            "tables and lists."
         )
     if getattr(DataContext.get_current(), "enable_ray_data_reconstruction", False):
         raise ConfigError(
-            "with Ray Data's own reconstruction a task that runs again has another number, and its rows would be "
-            "written twice: leave Ray Core's lineage reconstruction on for this job"
+            "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
+            "lineage reconstruction for this job."
         )
     with connected(settings) as (client, connection):
         info = client.topic(topic, refresh=True)
@@ -88,15 +89,15 @@ def write_topic(
         numbers = [one.partition for one in info.partitions]
         ends = query_offsets(client, [(topic, number, LATEST_TIMESTAMP) for number in numbers])
         sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)
-        log.info("write %d to %s begins", write_id, topic)
+        log.info("Started write %d to topic %s", write_id, topic)
         try:
             dataset.write_datasink(sink, ray_remote_args=ray_remote_args, concurrency=concurrency)
             starts = {number: end.offset for number, end in zip(numbers, ends, strict=True)}
             return TopicWrite(write_id, sink.records, find_written(client, info, producers_of(write_id), starts))
         except Exception as error:
             failed = WriteFailed(
-                f"write {write_id} to topic {topic!r} failed: {_cause(error)} (rayqueue.written_by({topic!r}, "
-                f"{write_id}) finds the records that were written until then)"
+                f"Write {write_id} to topic {topic!r} failed: {_cause(error)}. To find the records that were written, "
+                f"call rayqueue.written_by({topic!r}, {write_id})."
             )
             failed.write_id = write_id
             raise failed from error

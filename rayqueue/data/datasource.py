@@ -90,7 +90,9 @@ def read_topic(
         info = client.topic(topic.topic if isinstance(topic, TopicRange) else topic, refresh=True)
         if isinstance(topic, TopicRange):
             if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
-                raise ConfigError("a TopicRange has its positions: leave start_offset, end_offset and group_id out")
+                raise ConfigError(
+                    "A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id."
+                )
             check_same_topic(topic, info.topic_id)
             wanted = topic
         else:

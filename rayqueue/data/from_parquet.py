@@ -127,12 +127,12 @@ def _files(filesystem: fs.FileSystem, base: str, rule: str, load_id: str, wanted
     info = filesystem.get_file_info(base)
     infos = [info]
     if info.type == fs.FileType.NotFound:
-        raise FileNotFoundError(f"there is nothing at {base}")
+        raise FileNotFoundError(f"{base} does not exist.")
     if info.type == fs.FileType.Directory:
         below = filesystem.get_file_info(fs.FileSelector(base, recursive=True))
         infos = sorted((one for one in below if _is_data(one, base)), key=lambda one: one.path)
         if not infos:
-            raise FileNotFoundError(f"there are no Parquet files in {base}")
+            raise FileNotFoundError(f"{base} contains no Parquet files.")
     with ThreadPoolExecutor(_FOOTERS_AT_ONCE) as pool:
         return list(pool.map(partial(_look_at, filesystem, rule, load_id, wanted), infos))
 
@@ -148,7 +148,7 @@ def _look_at(filesystem: fs.FileSystem, rule: str, load_id: str, wanted: pa.Sche
         try:
             parquet = pq.ParquetFile(opened)
         except pa.ArrowInvalid as error:
-            raise ArchiveMismatch(f"{info.path} is no Parquet file: {error}") from error
+            raise ArchiveMismatch(f"{info.path} is not a Parquet file: {error}") from error
         metadata = parquet.metadata
         facts = facts_of(metadata.metadata)
         if facts is None:
@@ -182,7 +182,7 @@ def _in_path(path: str, missing: Sequence[pa.Field]) -> dict[str, pa.Scalar]:
         found = get_partition_keys(HivePartitioning(fields).parse(path))
         return {name: pa.scalar(value, fields.field(name).type) for name, value in found.items()}
     except pa.ArrowException as error:
-        raise SchemaMismatch(f"{path}: a directory's name is no value of its column: {error}") from error
+        raise SchemaMismatch(f"A directory name in {path} is not a valid value for its column: {error}") from error
 
 
 def _check_schemas(files: Sequence[_File], topic: ProducerTopic, key_column: str | None) -> None:
@@ -200,7 +200,9 @@ def _chains(files: Sequence[_File], target: WriteTarget) -> list[list[_File]]:
     """What has to be written one after another: the files of a partition, and those that are no archive's."""
     ids = {file.archived["topic_id"]: file.archived["topic"] for file in files if file.archived}
     if len(ids) > 1:
-        raise ArchiveMismatch(f"there are archives of {len(ids)} topics ({', '.join(sorted(ids.values()))}): take one")
+        raise ArchiveMismatch(
+            f"The path contains archives of {len(ids)} topics ({', '.join(sorted(ids.values()))}). Load one at a time."
+        )
     chains: dict[int, list[_File]] = {}
     for file in sorted(files, key=lambda one: one.archived["start"] if one.archived else 0):
         partition = file.archived["partition"] if file.archived else -1
@@ -208,11 +210,11 @@ def _chains(files: Sequence[_File], target: WriteTarget) -> list[list[_File]]:
         before = chain[-1] if chain else None
         if partition >= target.partitions:
             raise UnknownTopicOrPartition(
-                f"the archive has a partition {partition}, and topic {target.topic!r} has {target.partitions} "
-                f"partitions: add some with `rayqueue topic add-partitions {target.topic}`"
+                f"The archive contains partition {partition}, but topic {target.topic!r} has only {target.partitions} "
+                f"partitions. Run `rayqueue topic add-partitions {target.topic} TOTAL`."
             )
         if before and before.archived and file.archived and before.archived["end"] > file.archived["start"]:
-            raise ArchiveMismatch(f"{before.path} and {file.path} hold the same records: remove one of them")
+            raise ArchiveMismatch(f"{before.path} and {file.path} contain the same records. Remove one of them.")
         chain.append(file)
     return list(chains.values())
 
@@ -224,12 +226,17 @@ def _check_keys_stay(files: Sequence[_File], topic: ProducerTopic, target: Write
     if had == target.partitions or not keyed or not topic.partitioner.uses_keys:
         return
     split = (
-        f"the archived topic had {had} partitions, and {target.topic!r} has {target.partitions}: later records of a "
-        "key may go to another partition than the restored ones"
+        f"The archived topic had {had} partitions, but {target.topic!r} has {target.partitions}. New records may go "
+        "to a different partition than restored records with the same key"
     )
     if compacted:
-        raise ArchiveMismatch(f"{split}, and never replace or delete them. Restore into a topic that has {had}")
-    log.warning("%s, and be read before them. A topic that has %d keeps them together", split, had)
+        raise ArchiveMismatch(
+            f"{split}, so compaction would not replace the restored records. Restore into a topic with {had} "
+            "partitions."
+        )
+    log.warning(
+        "%s, so their order is not preserved. Restore into a topic with %d partitions to avoid this.", split, had
+    )
 
 
 def _load(filesystem: fs.FileSystem, topic: str, writer: RowWriter, chain: Sequence[_File]) -> list[RowsWritten]:
@@ -238,11 +245,11 @@ def _load(filesystem: fs.FileSystem, topic: str, writer: RowWriter, chain: Seque
     for file in chain:
         partition = None if file.archived is None else file.archived["partition"]
         written = writer.write(named_producer(file.work), partial(_rows, filesystem, file), partition)
-        log.info("%s: %d records are written to %s", file.path, written.rows, topic)
+        log.info("Loaded %s: wrote %d records to topic %s", file.path, written.rows, topic)
         if written.deleted:
             log.warning(
-                "%s: %d records had been written to %s before, and were deleted since: another load_id writes them "
-                "again",
+                "Skipped part of %s: %d records were written to topic %s earlier and have since been deleted. Use a "
+                "different load_id to write them again.",
                 file.path,
                 written.deleted,
                 topic,

@@ -86,7 +86,7 @@ def resolve(
     starts, ends = by_partition(info.name, numbers, start_offset), by_partition(info.name, numbers, end_offset)
     if isinstance(end_offset, Mapping) and (unbegun := ends.keys() - starts.keys()):
         raise ConfigError(
-            f"end_offset names partitions {sorted(unbegun)}, start_offset leaves them out: name them there"
+            f"end_offset lists partitions {sorted(unbegun)}, which start_offset omits. Add them to start_offset."
         )
     asked = sorted(starts)
     bounds = bounds_of(client, info.name, asked)
@@ -100,12 +100,12 @@ def resolve(
         if start < low and end > start:
             if on_missing == "error":
                 raise OffsetOutOfRange(
-                    f"{info.name}-{number} begins at offset {low} now, {start} is gone: start there, or say "
-                    "on_missing='earliest'"
+                    f"Offset {start} of {info.name}-{number} was deleted, and the log now starts at {low}. Start "
+                    "there, or pass on_missing='earliest'."
                 )
             start = low
         if start > high:
-            raise OffsetOutOfRange(f"{info.name}-{number} ends at offset {high}, there is no {start} yet")
+            raise OffsetOutOfRange(f"Offset {start} is beyond the end of {info.name}-{number}, which is {high}.")
         intervals[number] = [(start, max(start, end))]
     return TopicRange(info.name, intervals, info.topic_id.hex())
 
@@ -120,13 +120,13 @@ def by_partition(topic: str, partitions: list[int], given: Positions) -> dict[in
         return dict.fromkeys(partitions, checked(given))
     inner = given[topic] if set(given) == {topic} else given
     if not isinstance(inner, Mapping):
-        raise ConfigError(f"offsets by partition are {{partition: offset}}, not {given!r}")
+        raise ConfigError(f"Expected a dict from partition number to offset, not {given!r}.")
     found = {}
     for key, position in inner.items():
         ours = key.topic == topic if isinstance(key, TopicPartition) else not isinstance(key, bool)
         number = key.partition if isinstance(key, TopicPartition) else key
         if not ours or number not in partitions:
-            raise UnknownTopicOrPartition(f"topic {topic!r} has partitions 0 to {len(partitions) - 1}, not {key!r}")
+            raise UnknownTopicOrPartition(f"Topic {topic!r} has partitions 0 to {len(partitions) - 1}, not {key!r}.")
         found[number] = checked(position)
     return found
 
@@ -137,7 +137,9 @@ def checked(position: Any) -> Position:
         return offset
     if isinstance(position, datetime) or position in ("earliest", "latest", "committed"):
         return position  # type: ignore[no-any-return]
-    raise ConfigError(f"a position is an offset, 'earliest', 'latest', 'committed' or a datetime, not {position!r}")
+    raise ConfigError(
+        f"A position must be an offset, a datetime, 'earliest', 'latest' or 'committed', not {position!r}."
+    )
 
 
 def bounds_of(client: ClusterClient, topic: str, partitions: list[int]) -> dict[int, Bounds]:
@@ -178,7 +180,7 @@ class _Finder(NamedTuple):
         if not partitions:
             return {}
         if self.group_id is None:
-            raise ConfigError("'committed' is where a group goes on: say which one with group_id=")
+            raise ConfigError("The position 'committed' requires a group_id.")
         with Consumer(self.connection, group_id=self.group_id) as consumer:
             answers = consumer.committed([TopicPartition(self.topic, number) for number in partitions])
         return {tp.partition: self.bounds[tp.partition].low if tp.offset is None else tp.offset for tp in answers}

@@ -71,7 +71,7 @@ class _Line(Generic[T]):
         try:
             while self.room.acquire() and not self.closed:
                 self.ready.put(next(items))
-            raise RayQueueError("this iterator was closed")  # for who waits for an item on another thread
+            raise RayQueueError("The iterator is closed.")  # for who waits for an item on another thread
         except BaseException as error:  # it is raised where an item is taken
             self.ready.put(_Failure(error))
         finally:

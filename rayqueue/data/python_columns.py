@@ -36,7 +36,7 @@ def typed_again(table: pa.Table, schema: pa.Schema) -> pa.Table:
             try:
                 table = table.set_column(index, name, exact_array(column.to_pylist(), wanted))
             except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-                raise SchemaMismatch(f"column {name!r} of the topic is {wanted}: {error}") from error
+                raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {wanted}: {error}") from error
     return table
 
 
@@ -48,8 +48,8 @@ def _with_nulls(column: pa.ChunkedArray, name: str) -> pa.ChunkedArray:
     column = pc.if_else(absent, None, column)
     if pc.any(pc.greater_equal(pc.abs(column), _EXACT_BELOW)).as_py():
         raise SchemaMismatch(
-            f"column {name!r} has whole numbers beyond 2**53 and nulls, and NumPy has rounded them: let the functions "
-            "before write_topic have batch_format='pyarrow'"
+            f"Column {name!r} contains nulls and integers above 2**53, which NumPy has rounded. Use "
+            "batch_format='pyarrow' in the transformations before write_topic."
         )
     return column
 

@@ -95,7 +95,7 @@ class RangeConsumer(OffsetConsumer):
             committed = self.committed(came)
             positions = {tp: self.position(tp) for tp in committed}
         except RayQueueError as error:
-            self._try_on(error, f"where to begin with {len(came)} partitions of {self.topic} is not known yet")
+            self._try_on(error, f"Failed to look up the start of {len(came)} partitions of {self.topic}")
             return
         unbegun = [TopicPartition(tp.topic, tp.partition, positions[tp]) for tp in committed if tp.offset is None]
         if self._persist(unbegun):
@@ -150,7 +150,9 @@ class RangeConsumer(OffsetConsumer):
                 if not self.is_joining:
                     continue
                 lost = error
-            log.warning("partitions of %s were lost, what was not committed is processed again: %s", self.topic, lost)
+            log.warning(
+                "Lost partitions of topic %s. Their uncommitted records will be processed again: %s", self.topic, lost
+            )
             self.wait(_REFUSED_S)
             return False
 
@@ -159,4 +161,4 @@ class RangeConsumer(OffsetConsumer):
         """Raises what will not pass by itself."""
         if not error.retriable:
             raise error
-        log.warning("%s, trying on: %s", what, error)
+        log.warning("%s. Retrying: %s", what, error)

@@ -25,7 +25,7 @@ _WAIT_S = 5.0  # without a record, before the leader is asked whether there are 
 def check_on_missing(given: Any) -> None:
     """Raises ConfigError where it is neither "error" nor "earliest"."""
     if given not in ("error", "earliest"):
-        raise ConfigError(f"on_missing is 'error' or 'earliest', not {given!r}")
+        raise ConfigError(f"on_missing must be 'error' or 'earliest', not {given!r}.")
 
 
 class RangeReader:
@@ -69,7 +69,9 @@ class RangeReader:
         except UnknownTopicOrPartition as error:
             if not wanted.topic_id:
                 raise
-            raise UnknownTopicOrPartition(f"topic {wanted.topic!r} was deleted since this range was made") from error
+            raise UnknownTopicOrPartition(
+                f"Topic {wanted.topic!r} was deleted after this range was created."
+            ) from error
         check_same_topic(wanted, self._consumer.topic_id(wanted.topic))
 
     def _tables(
@@ -97,7 +99,7 @@ class RangeReader:
         except RayQueueError as error:
             if not error.retriable:
                 raise
-            log.warning("%s-%d is waited for at offset %d: %s", where.topic, where.partition, at, error)
+            log.warning("Still waiting to read %s-%d at offset %d: %s", where.topic, where.partition, at, error)
             return at
         if low <= at < high:
             return at  # there are more, which take their time: first these, then what is missing
@@ -152,15 +154,20 @@ def check_held(name: str, wanted: tuple[int, int], held: tuple[int, int], on_mis
     (start, end), (low, high) = wanted, held
     if low > start and on_missing == "error":
         raise OffsetOutOfRange(
-            f"{name} begins at offset {low} now, {start} is gone: say on_missing='earliest' to read what is left"
+            f"Offset {start} of {name} was deleted, and the log now starts at {low}. Pass on_missing='earliest' to "
+            "read the remaining records."
         )
     if high < end and low < end:
-        raise OffsetOutOfRange(f"{name} ends at offset {high}, there is no {end - 1}: was it lost with a leader?")
+        raise OffsetOutOfRange(
+            f"Offset {end - 1} is beyond the end of {name}, which is {high}. Records may have been lost in an unclean "
+            "leader election."
+        )
 
 
 def check_same_topic(wanted: TopicRange, topic_id: bytes) -> None:
     """Raises UnknownTopicOrPartition where the name belongs to another topic than the range's by now."""
     if wanted.topic_id and wanted.topic_id != topic_id.hex():
         raise UnknownTopicOrPartition(
-            f"topic {wanted.topic!r} was deleted and created again since this range was made: its records are gone"
+            f"Topic {wanted.topic!r} was deleted and recreated after this range was created, so its records no longer "
+            "exist."
         )

@@ -79,7 +79,7 @@ class Routing:
         self._row += batch.num_rows
         if int(self._places.max()) >= SEQUENCE_MODULUS:
             raise RecordTooLarge(
-                f"a task writes at most {SEQUENCE_MODULUS - 1} rows to a partition: use smaller blocks"
+                f"One task cannot write more than {SEQUENCE_MODULUS - 1} rows to a partition. Use smaller blocks."
             )
 
     def _by_key(self, batch: pa.RecordBatch) -> Places | None:

@@ -79,7 +79,7 @@ def stream_topic(
     # Here and below as they were given: in the life of a stream all brokers may move, and "auto" finds them anew.
     member |= {**common, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
     if ConsumerConfig.parse({**settings, **member}).group_id is None:
-        raise ConfigError("a stream needs a group, which remembers how far it has come: group_id=")
+        raise ConfigError("stream_topic requires a group_id to store its progress.")
 
     def read(wanted: TopicRange) -> Any:
         return read_topic(
@@ -112,7 +112,9 @@ class TopicStream(Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         if self._consumer is not None:
-            raise RayQueueError("a loop over this stream is under way: end it, or make another stream")
+            raise RayQueueError(
+                "Another loop is already iterating over this stream. End that loop, or create another stream."
+            )
         consumer = self._consumer = self._join()
         if self._stopped:  # looked at after `_consumer` is set, which `stop` does the other way round
             consumer.stop()

@@ -106,8 +106,8 @@ def _tell_of_gaps(wanted: TopicRange, held: TopicRange) -> None:
         before = held.intervals.get(partition)
         if before and before[-1][1] < intervals[0][0]:
             log.warning(
-                "%s-%d: offsets %d to %d are not archived: are they deleted already? Run this more often than "
-                "retention",
+                "The archive of %s-%d lacks offsets %d to %d, which may have been deleted. Run to_parquet more often "
+                "than the retention period.",
                 wanted.topic,
                 partition,
                 before[-1][1],
@@ -153,7 +153,7 @@ class _Job(NamedTuple):
                 file = ArchivedFile(self.wanted.topic, partition, at, end if table is None else after)
                 if not draft.publish(file):
                     return
-            log.info("archived %s, %d records", file.name, draft.records)
+            log.info("Archived %s with %d records", file.name, draft.records)
             yield file.name, draft.records
             at = file.end
 
@@ -181,11 +181,11 @@ class _Draft:
         except pa.ArrowNotImplementedError as error:
             self.__exit__()
             raise SchemaMismatch(
-                f"Parquet cannot hold a column of topic {self._job.wanted.topic!r}: {error}"
+                f"Parquet does not support a column type of topic {self._job.wanted.topic!r}: {error}"
             ) from error
         except pa.ArrowException as error:
             self.__exit__()
-            raise ConfigError(f"compression={self._job.compression!r} is none of Parquet's: {error}") from error
+            raise ConfigError(f"Parquet does not support compression={self._job.compression!r}: {error}") from error
         return self
 
     def __exit__(self, *_: object) -> None:

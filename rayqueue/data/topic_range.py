@@ -54,7 +54,7 @@ class TopicRange:
         object.__setattr__(self, "intervals", {partition: found for partition, found in merged.items() if found})
 
     def __setattr__(self, name: str, value: Any) -> None:
-        raise AttributeError("a TopicRange does not change: make a new one")
+        raise AttributeError("A TopicRange is immutable.")
 
     @property
     def offsets(self) -> int:
@@ -82,7 +82,7 @@ class TopicRange:
             ConfigError: `other` belongs to a different topic.
         """
         if self.topic != other.topic or (self.topic_id and other.topic_id and self.topic_id != other.topic_id):
-            raise ConfigError(f"{other!r} cannot be taken out of {self!r}: it is of another topic")
+            raise ConfigError(f"Cannot subtract {other!r} from {self!r} because they belong to different topics.")
         left = {
             partition: _without(intervals, other.intervals.get(partition, ()))
             for partition, intervals in self.intervals.items()
@@ -126,13 +126,16 @@ class TopicRange:
         """
         try:
             if saved["format"] != _FORMAT:
-                raise ConfigError(f"this range has format {saved['format']!r}, this version reads {_FORMAT}")
+                raise ConfigError(
+                    f"The saved range has format {saved['format']!r}, but this version of rayqueue reads format "
+                    f"{_FORMAT}."
+                )
             intervals = {int(n): [(start, end) for start, end in found] for n, found in saved["intervals"].items()}
             return cls(saved["topic"], intervals, saved["topic_id"])
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             if isinstance(error, ConfigError):
                 raise
-            raise ConfigError(f"these are no values of a saved TopicRange: {error!r}") from error
+            raise ConfigError(f"The value is not a saved TopicRange: {error!r}") from error
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Atomically writes the range to a JSON file."""
@@ -155,7 +158,7 @@ class TopicRange:
             try:
                 saved = json.load(file)
             except ValueError as error:
-                raise ConfigError(f"{os.fspath(path)} holds no saved TopicRange: {error}") from error
+                raise ConfigError(f"{os.fspath(path)} does not contain a saved TopicRange: {error}") from error
         return cls.from_dict(saved)
 
 
@@ -163,10 +166,12 @@ def _merge(partition: int, given: Iterable[Interval]) -> tuple[Interval, ...]:
     merged: list[Interval] = []
     for start, end in sorted(given):
         if not all(isinstance(offset, Integral) and offset >= 0 for offset in (start, end)):
-            raise ConfigError(f"partition {partition}: offsets are whole numbers from 0, not {start!r} to {end!r}")
+            raise ConfigError(
+                f"The offsets of partition {partition} must be non-negative integers, not {start!r} and {end!r}."
+            )
         start, end = int(start), int(end)  # NumPy's are no JSON
         if end < start:
-            raise ConfigError(f"partition {partition}: the end {end} is before the start {start}")
+            raise ConfigError(f"The end offset {end} of partition {partition} is before its start offset {start}.")
         if merged and start <= merged[-1][1]:
             merged[-1] = merged[-1][0], max(end, merged[-1][1])
         elif start < end:

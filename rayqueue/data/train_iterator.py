@@ -76,8 +76,8 @@ def train_iterator(  # size: each argument is described
     rank, world_size = this_worker(rank, world_size)
     if world_size > 1 and not isinstance(source, TopicRange):
         raise ConfigError(
-            f"{world_size} workers need the same range: make it once, with rayqueue.topic_range({source!r}), and give "
-            "it to all"
+            f"All {world_size} workers must read the same range. Call rayqueue.topic_range({source!r}) once and pass "
+            "the result to every worker."
         )
     size, depth = positive(batch_size, "batch_size"), positive(prefetch, "prefetch")
     convert = converter(format)
@@ -185,13 +185,15 @@ class TrainIterator:
         """
         try:
             if state["format"] != _FORMAT:
-                raise ConfigError(f"this state has format {state['format']!r}, this version reads {_FORMAT}")
+                raise ConfigError(
+                    f"The state has format {state['format']!r}, but this version of rayqueue reads format {_FORMAT}."
+                )
             whole, left = TopicRange.from_dict(state["whole"]), TopicRange.from_dict(state["left"])
             epoch = int(state["epoch"])
         except (KeyError, TypeError) as error:
-            raise ConfigError(f"this is no state of a train_iterator: {error!r}") from error
+            raise ConfigError(f"The value is not a result of TrainIterator.state_dict(): {error!r}") from error
         if (whole.topic, whole.topic_id) != (self._whole.topic, self._whole.topic_id):
-            raise ConfigError(f"this is the state of training on {whole!r}, not on {self._whole!r}")
+            raise ConfigError(f"The state belongs to {whole!r}, not to {self._whole!r}.")
         self._go_to(whole, left, epoch)
 
     def close(self) -> None:
@@ -210,4 +212,4 @@ class TrainIterator:
         return f"<TrainIterator over {self._whole!r}, epoch {self.epoch}, {len(self)} batches left>"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a TrainIterator is one worker's: make one in each worker, of the same topic_range")
+        raise TypeError("A TrainIterator cannot be pickled. Create one in each worker from the same TopicRange.")

@@ -20,7 +20,9 @@ def this_worker(rank: int | None, world_size: int | None) -> tuple[int, int]:
     if rank is None and world_size is None:
         found = _of_ray_train() or _of_environment()
     if not all(isinstance(one, int) for one in found) or not 0 <= found[0] < found[1]:
-        raise ConfigError(f"a worker has a rank from 0 on and below its world_size, not {found[0]!r} of {found[1]!r}")
+        raise ConfigError(
+            f"rank must be between 0 and world_size - 1, but rank is {found[0]!r} and world_size is {found[1]!r}."
+        )
     return found
 
 

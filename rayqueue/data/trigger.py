@@ -47,11 +47,11 @@ class Trigger(NamedTuple):
             given = {"seconds": given}
         if not isinstance(given, Mapping) or not given:
             raise ConfigError(
-                "a trigger is a number of seconds, 'available_now', or {'seconds': 30, 'records': 100_000} with one of "
-                f"these or both, not {given!r}"
+                "trigger must be a number of seconds, 'available_now', or a dict with 'seconds', 'records' or both, "
+                f"not {given!r}."
             )
         values = parse(_SETTINGS, given, "trigger")
         if values["seconds"] is None and values["records"] is None:
-            raise ConfigError(f"a trigger needs seconds, records or both, not {dict(given)!r}")
+            raise ConfigError(f"trigger must contain 'seconds', 'records' or both, not {dict(given)!r}.")
         seconds = values["seconds"]
         return cls(None if seconds is None else round(1000 * seconds), values["records"])

@@ -29,7 +29,9 @@ def task_producer(write_id: int, task: int) -> int:
     """
     first, last = producers_of(write_id)
     if not 0 <= task <= last - first:
-        raise ConfigError(f"a write job has at most {last - first + 1} tasks, this is number {task}: use larger blocks")
+        raise ConfigError(
+            f"A write supports at most {last - first + 1} tasks, but this is task {task}. Use larger blocks."
+        )
     return first + task
 
 
@@ -46,6 +48,6 @@ def producers_of(write_id: int) -> tuple[int, int]:
         ConfigError: there is no such write id.
     """
     if isinstance(write_id, bool) or not isinstance(write_id, int) or not 0 <= write_id < 1 << WRITE_BITS:
-        raise ConfigError(f"a write id is the number that write_topic gives and logs, not {write_id!r}")
+        raise ConfigError(f"{write_id!r} is not a write id. Use the id that write_topic returned or logged.")
     first = WRITER_PRODUCER_BASE | write_id << TASK_BITS
     return first, first | (1 << TASK_BITS) - 1

@@ -149,7 +149,7 @@ class RowWriter:
             again = error.retriable or isinstance(error, (OutOfOrderSequence, DeliveryTimeout))
             if not again or fruitless >= FRUITLESS_MAX:
                 raise error
-            log.info("writing to %s is begun again, behind what is there: %s", self._target.topic, error)
+            log.info("Resuming the write to topic %s after an error: %s", self._target.topic, error)
             time.sleep(self._client.backoff(fruitless))
 
     def stop(self) -> None:
@@ -197,18 +197,21 @@ def _check_topic(target: WriteTarget, info: TopicInfo) -> None:
     """Raises UnknownTopicOrPartition where the name belongs to another topic than the one that the job began with."""
     if info.topic_id.hex() != target.topic_id:
         raise UnknownTopicOrPartition(
-            f"topic {target.topic!r} was deleted and created again while rows were written to it: write them anew"
+            f"Topic {target.topic!r} was deleted and recreated during the write. Write the dataset again."
         )
 
 
 def _config(settings: Mapping[str, Any]) -> ProducerConfig:
     config = ProducerConfig.parse(settings)
     if not config.enable_idempotence:
-        raise ConfigError("a write job's producers are idempotent, with acks=all: leave other settings of these out")
+        raise ConfigError(
+            "The write requires idempotent producers with acks=all. Remove the conflicting settings from "
+            "producer_config."
+        )
     if callable(config.partitioner) or config.value_serializer is not None or config.key_serializer is not None:
         raise ConfigError(
-            "a write job takes no functions for its producers: let columns say the partition (partition.by, "
-            "key_column) and the bytes"
+            "producer_config cannot contain a partitioner or serializer function. Use key_column or partition.by to "
+            "choose partitions, and serialize the values in the dataset."
         )
     return config
 
@@ -247,7 +250,7 @@ class _Attempt:
 
     def stop(self) -> None:
         """Has `write` end. From any thread."""
-        self._pipeline.give_up(RayQueueError("writing was stopped"))
+        self._pipeline.give_up(RayQueueError("The write was stopped."))
 
     def write(self, rows: Rows) -> int:
         """Goes over all rows; how many there are.
@@ -272,7 +275,9 @@ class _Attempt:
         if topic.partitions < target.partitions:
             self._pipeline.refresh_topic(topic)
         if topic.partitions < target.partitions:
-            raise NotLeaderOrFollower(f"the brokers asked do not know all partitions of {topic.name!r} yet")
+            raise NotLeaderOrFollower(
+                f"The brokers do not have the metadata of all partitions of topic {topic.name!r} yet."
+            )
         _check_topic(target, topic.info)
         return topic
 

@@ -31,7 +31,7 @@ def check_ids(group_id: str, member_id: str = "-", instance_id: str = "") -> Non
     """Raises InvalidGroup for ids that are none."""
     for what, text in (("group id", group_id), ("member id", member_id), ("group.instance.id", instance_id or "-")):
         if not 0 < len(text) <= ID_CHARS_MAX:
-            raise InvalidGroup(f"a {what} has 1 to {ID_CHARS_MAX} characters, not {len(text)}: choose another")
+            raise InvalidGroup(f"The {what} must have 1 to {ID_CHARS_MAX} characters, not {len(text)}.")
 
 
 # --- coming in ------------------------------------------------------------------------------------------------------
@@ -51,8 +51,8 @@ def join(group: GroupState, said: GroupHeartbeat, members_max: int) -> list[Reco
     before = group.members[placeholder] if placeholder is not None else known
     if before is None and len(group.members) >= members_max:
         raise GroupMaxSizeReached(
-            f"group {said.group_id!r} is full: close a member, or start the cluster with a group.max.size above "
-            f"{members_max}"
+            f"Group {said.group_id!r} has reached group.max.size={members_max}. Close a member, or restart the "
+            "cluster with a higher limit."
         )
     epoch = group.record.epoch + 1
     member = _member(said, before, epoch)
@@ -83,7 +83,9 @@ def _assignor(said: GroupHeartbeat) -> str:
     """What the member votes for; the group has what most of its members want (`regroup.voted_assignor`)."""
     if said.assignor and said.assignor not in ASSIGNORS:
         known = ", ".join(ASSIGNORS)
-        raise UnsupportedAssignor(f"there is no assignor {said.assignor!r}: partition_assignment is one of {known}")
+        raise UnsupportedAssignor(
+            f"The assignor {said.assignor!r} does not exist. partition.assignment must be one of {known}."
+        )
     return said.assignor
 
 
@@ -113,8 +115,8 @@ def _wants(member: Member) -> tuple[list[str], str]:
 def fenced(said: GroupHeartbeat) -> FencedInstance:
     """What the older of two with one instance id is told."""
     return FencedInstance(
-        f"another member of group {said.group_id!r} has joined with group.instance.id {said.instance_id!r}: each "
-        "running consumer needs its own; unsubscribe() and subscribe() again take it back, and put the other out"
+        f"Another consumer joined group {said.group_id!r} with group.instance.id {said.instance_id!r}. Give each "
+        "running consumer a unique id."
     )
 
 

@@ -57,8 +57,8 @@ def _holding(group: GroupState | None, request: OffsetCommitRequest) -> Holding 
     if not request.member_id:
         if group is not None and group.members:
             raise GroupNotEmpty(
-                f"group {request.group_id!r} has {len(group.members)} members: stop them before its offsets are set "
-                "from outside; a consumer with assign() needs a group of its own"
+                f"Cannot set the offsets of group {request.group_id!r} while it has {len(group.members)} members. "
+                "Stop them first. A consumer that uses assign() needs its own group."
             )
         return None
     holding = group.current.get(request.member_id) if group is not None else None
@@ -71,8 +71,8 @@ def _holding(group: GroupState | None, request: OffsetCommitRequest) -> Holding 
 
 def _unknown(request: OffsetCommitRequest | OffsetFetchRequest) -> UnknownMember:
     return UnknownMember(
-        f"group {request.group_id!r} has no member {request.member_id!r} (any more): its next poll joins it again, "
-        "and what it had not committed is read again"
+        f"{request.member_id!r} is no longer a member of group {request.group_id!r}. The next poll rejoins the group, "
+        "and uncommitted records are read again."
     )
 
 
@@ -80,10 +80,10 @@ def _problem(
     around: Surroundings, holding: Holding | None, request: OffsetCommitRequest, one: CommittedOffset, limit: int
 ) -> RayQueueError | None:
     if one.offset < 0:
-        return OffsetOutOfRange(f"{one.offset} is no offset: a committed offset is 0 or more")
+        return OffsetOutOfRange(f"A committed offset must not be negative, but it is {one.offset}.")
     if 4 * len(one.metadata) > limit and len(one.metadata.encode()) > limit:
         return RecordTooLarge(
-            f"a text committed with an offset has {limit} bytes at most: shorten it, or raise offset.metadata.max.bytes"
+            f"The metadata of a commit exceeds {limit} bytes. Shorten it, or raise offset.metadata.max.bytes."
         )
     partition = GroupPartition(one.topic_id, one.partition)
     if holding is None:
@@ -99,8 +99,8 @@ def _problem(
     if given is None or request.member_epoch < given:
         name = around.names.get(one.topic_id, one.topic_id.hex())
         return PartitionNotOwned(
-            f"member {request.member_id!r} does not hold {name}-{one.partition} (any more): who has it now "
-            "reads on from the last commit"
+            f"{name}-{one.partition} is not assigned to member {request.member_id!r}. Its new owner resumes from the "
+            "last commit."
         )
     return None
 

@@ -104,7 +104,9 @@ def delete(around: Surroundings, request: DeleteGroupRequest) -> Result:
     for one in request.partitions:
         name = around.names.get(one.topic_id, "")
         if name in read:
-            raise GroupNotEmpty(f"member {read[name]!r} of group {group.group_id!r} reads {name}: stop it first")
+            raise GroupNotEmpty(
+                f"Member {read[name]!r} of group {group.group_id!r} is subscribed to {name}. Stop it first."
+            )
     return Result(forget(group, [one for one in request.partitions if one in group.offsets]), Empty())
 
 

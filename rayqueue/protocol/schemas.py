@@ -36,7 +36,7 @@ def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
     """
     types = pa.types
     if depth > MAX_DEPTH:
-        raise SchemaMismatch(f"the type is nested deeper than {MAX_DEPTH} levels: flatten it")
+        raise SchemaMismatch(f"The type is nested more than {MAX_DEPTH} levels deep. Flatten it.")
     if isinstance(kind, pa.BaseExtensionType):
         return storable_type(plain_type(kind), depth + 1)
     if types.is_dictionary(kind):
@@ -57,7 +57,7 @@ def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
     if _is_plain(kind):
         return kind
     raise SchemaMismatch(
-        f"columns of type {kind} cannot be stored; use a plain, temporal, decimal, list, struct or map type"
+        f"Columns of type {kind} are not supported. Use a primitive, temporal, decimal, list, struct or map type."
     )
 
 
@@ -108,13 +108,13 @@ def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     """
     names = schema.names
     if not names or len(names) > MAX_COLUMNS:
-        raise SchemaMismatch(f"a typed topic has 1 to {MAX_COLUMNS} columns, not {len(names)}")
+        raise SchemaMismatch(f"A typed topic must have 1 to {MAX_COLUMNS} columns, not {len(names)}.")
     reserved = sorted(RESERVED_COLUMNS.intersection(names))
     if reserved:
-        raise SchemaMismatch(f"column names {', '.join(reserved)} are reserved: rename them")
+        raise SchemaMismatch(f"These column names are reserved: {', '.join(reserved)}. Rename the columns.")
     doubled = sorted({name for name in names if names.count(name) > 1})
     if doubled:
-        raise SchemaMismatch(f"column names {', '.join(doubled)} stand twice: rename them")
+        raise SchemaMismatch(f"These column names occur twice: {', '.join(doubled)}. Rename the columns.")
     fields = [pa.field(f.name, storable_type(f.type), f.nullable) for f in schema]
     return pa.schema([*fields, pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)])
 

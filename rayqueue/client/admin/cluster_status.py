@@ -14,17 +14,23 @@ WIDTH = 100
 
 @dataclass(frozen=True)
 class ProcessStatus:
-    """A process of the cluster.
+    """The state of one process of the cluster.
 
     Attributes:
-        role: "coordinator", "broker", "replica", "standby" (it takes over from a replica process that dies), or
-            "groups": a group coordinator.
-        broker_id, slot: -1 where there is none.
-        state: "running", "starting", "waiting", "failed", or "gone" (it does not answer); problem: why.
-        endpoint: "host:port", "" before it listens.
-        data_dir: the directory it uses. log_file: where it logs, on its node.
-        started_ms: when it was started or (after a crash) restarted, ms since the epoch; 0: not known.
-        coordinator_id: of a coordinator, else -1. standing: "active" or "standby" ("empty" before there is a cluster).
+        role: `"coordinator"`, `"broker"`, `"replica"`, `"standby"` for a spare replica actor, or `"groups"` for a group
+            coordinator.
+        broker_id: The broker that the process belongs to, or -1.
+        slot: The number of a replica actor within its broker, or -1.
+        state: `"running"`, `"starting"`, `"waiting"`, `"failed"`, or `"gone"` if the process does not respond.
+        problem: The reason why the process is not running, or `""`.
+        endpoint: The `host:port` that the process listens on, or `""`.
+        pid: The process id on its node.
+        node_id: The id of the Ray node.
+        data_dir: The directory that the process uses.
+        log_file: The path of the log file on its node.
+        started_ms: The time of the most recent start in milliseconds since the epoch, or 0 if it is unknown.
+        coordinator_id: The id of a coordinator, or -1.
+        standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
     """
 
     role: str
@@ -44,15 +50,20 @@ class ProcessStatus:
 
 @dataclass(frozen=True)
 class PartitionStatus:
-    """A partition.
+    """The replication state of a partition.
 
     Attributes:
-        leader: broker id, -1 for none.
-        replicas, isr, elr: broker ids: all, those in sync, and those that are not but hold every acked record.
-        offline: nobody can write to it or read from it now.
-        adding, removing: of the replicas, those that a reassignment adds and will remove.
-        min_isr: `min.insync.replicas`.
-        unclean: its leader was elected though it may lack records that were acked.
+        partition: The partition number.
+        leader: The broker id of the leader, or -1 if there is no leader.
+        leader_epoch: A number that increases with every leader election.
+        replicas: The broker ids of all replicas.
+        isr: The broker ids of the in-sync replicas.
+        offline: Whether the partition can be neither read nor written.
+        elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
+        adding: The replicas that a reassignment is adding.
+        removing: The replicas that a reassignment will remove.
+        min_isr: The topic's `min.insync.replicas`.
+        unclean: Whether the leader was chosen in an unclean election, and may lack acknowledged records.
     """
 
     partition: int
@@ -69,28 +80,34 @@ class PartitionStatus:
 
     @property
     def under_replicated(self) -> bool:
-        """Whether a replica is not in sync, but for those that are just being added."""
+        """Whether a replica is out of sync. Replicas that are being added do not count."""
         return not set(self.replicas) - set(self.adding) <= set(self.isr)
 
     @property
     def under_min_isr(self) -> bool:
-        """Whether an append with acks=all is refused because too few replicas are in sync."""
+        """Whether writes with `acks=all` are rejected because too few replicas are in sync."""
         return len(self.isr) < self.min_isr
 
     @property
     def reassigning(self) -> bool:
-        """Whether it is being given other replicas."""
+        """Whether a reassignment is in progress."""
         return bool(self.adding or self.removing)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values, for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         judged = {"under_replicated": self.under_replicated, "under_min_isr": self.under_min_isr}
         return {**dataclasses.asdict(self), **judged, "reassigning": self.reassigning}
 
 
 @dataclass(frozen=True)
 class TopicStatus:
-    """A topic and its partitions."""
+    """The replication state of a topic.
+
+    Attributes:
+        name: The name of the topic.
+        typed: Whether the topic has a schema.
+        partitions: The partitions, in order.
+    """
 
     name: str
     typed: bool
@@ -99,10 +116,13 @@ class TopicStatus:
 
 @dataclass(frozen=True)
 class GroupStatus:
-    """A consumer group.
+    """A summary of a consumer group.
 
     Attributes:
-        state: as in `GroupSummary`. lag: as in `GroupDescription`.
+        group: The group id.
+        state: The same as `GroupSummary.state`.
+        members: The number of members.
+        lag: The total lag in records, or `None` if it is unknown.
     """
 
     group: str
@@ -113,15 +133,22 @@ class GroupStatus:
 
 @dataclass(frozen=True, repr=False)
 class ClusterStatus:
-    """A cluster at one moment.
+    """The state of a cluster at one moment. Print it for a summary.
 
     Attributes:
-        name: "" when it was asked by address. bootstrap_servers: what clients take.
-        needs_token: whether they need a token besides.
-        data_dir: on the coordinator's node, "" when it was asked by address.
-        metadata_index: next index of the metadata log. voters: coordinators that decide by majority what is in it.
-        problems: whatever is wrong, in words; empty when all is well.
-        groups: consumer groups, by name; of very many the first ones. more_groups: how many others there are.
+        name: The name of the cluster, or `""` if it was queried by address.
+        cluster_id: The cluster's unique id.
+        bootstrap_servers: The broker addresses for clients.
+        needs_token: Whether clients must present the access token.
+        data_dir: The data directory on the coordinator's node, or `""` if the cluster was queried by address.
+        coordinator_epoch: A number that increases whenever a coordinator becomes active.
+        metadata_index: The next index in the metadata log.
+        processes: All processes of the cluster.
+        topics: All topics.
+        problems: One description for each problem. The list is empty if the cluster is healthy.
+        voters: The ids of the coordinators that vote in the metadata quorum.
+        groups: The consumer groups, sorted by name. A very long list is truncated.
+        more_groups: The number of groups that are not listed.
     """
 
     name: str
@@ -140,55 +167,55 @@ class ClusterStatus:
 
     @property
     def healthy(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether the cluster has no problems."""
         return not self.problems
 
     @property
     def brokers(self) -> list[ProcessStatus]:
-        """The brokers, by id."""
+        """The broker processes, sorted by id."""
         return [process for process in self.processes if process.role == "broker"]
 
     @property
     def coordinator(self) -> ProcessStatus:
-        """The active coordinator; while none is active, any."""
+        """The active coordinator, or any coordinator if none is active."""
         found = [process for process in self.processes if process.role == "coordinator"]
         return next((process for process in found if process.standing == "active"), found[0])
 
     @property
     def partitions(self) -> int:
-        """How many partitions there are."""
+        """The total number of partitions."""
         return sum(len(topic.partitions) for topic in self.topics)
 
     @property
     def under_replicated(self) -> list[tuple[str, int]]:
-        """(topic, partition) of partitions with fewer replicas in sync than they should have."""
+        """The `(topic, partition)` pairs that have an out-of-sync replica."""
         return self._where(lambda p: p.under_replicated)
 
     @property
     def under_min_isr(self) -> list[tuple[str, int]]:
-        """(topic, partition) of partitions that take no appends with acks=all, as too few replicas are in sync."""
+        """The `(topic, partition)` pairs that have fewer than `min.insync.replicas` in-sync replicas."""
         return self._where(lambda p: p.under_min_isr)
 
     @property
     def reassigning(self) -> list[tuple[str, int]]:
-        """(topic, partition) of partitions that are being given other replicas."""
+        """The `(topic, partition)` pairs that are being reassigned."""
         return self._where(lambda p: p.reassigning)
 
     @property
     def offline(self) -> list[tuple[str, int]]:
-        """(topic, partition) of partitions that nobody serves."""
+        """The `(topic, partition)` pairs that can be neither read nor written."""
         return self._where(lambda p: p.offline)
 
     @property
     def unclean(self) -> list[tuple[str, int]]:
-        """(topic, partition) of partitions whose leader was elected though it may lack records that were acked."""
+        """The `(topic, partition)` pairs whose leader was chosen in an unclean election."""
         return self._where(lambda p: p.unclean)
 
     def _where(self, holds: Callable[[PartitionStatus], bool]) -> list[tuple[str, int]]:
         return [(t.name, p.partition) for t in self.topics for p in t.partitions if holds(p)]
 
     def to_dict(self) -> dict[str, Any]:
-        """All of it as plain values, for JSON."""
+        """Returns a dict that can be serialized as JSON."""
         counts = {
             "partitions": self.partitions,
             "under_replicated": len(self.under_replicated),

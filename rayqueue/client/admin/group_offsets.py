@@ -60,7 +60,7 @@ def reset_targets(
     """
     if isinstance(to, Mapping):
         if topics is not None:
-            raise ConfigError("reset_group_offsets takes topics= beside a place, not beside {partition: offset}")
+            raise ConfigError("reset_group_offsets does not accept topics together with explicit offsets.")
         return _checked(client, {place_of(key): offset for key, offset in to.items()}, timeout_s)
     when = _when(to)
     wanted = list(committed)
@@ -81,7 +81,9 @@ def _checked(client: ClusterClient, wanted: dict[Place, Any], timeout_s: float) 
     answers = query_offsets(client, questions, timeout_s)
     for (tp, offset), low, high in zip(wanted.items(), answers[::2], answers[1::2], strict=True):
         if whole(offset) is None or not low.offset <= offset <= high.offset:
-            raise OffsetOutOfRange(f"{tp[0]}-{tp[1]} has offsets {low.offset} to {high.offset}, not {offset!r}")
+            raise OffsetOutOfRange(
+                f"Offset {offset!r} is outside {tp[0]}-{tp[1]}, which has offsets {low.offset} to {high.offset}."
+            )
     return {tp: int(offset) for tp, offset in wanted.items()}
 
 
@@ -94,6 +96,6 @@ def _when(to: Any) -> int:
     if isinstance(to, (datetime, int)) and not isinstance(to, bool):
         return timestamp_ms(to)
     raise ConfigError(
-        "offsets are reset to 'earliest', 'latest', a datetime, ms since the epoch, or {partition: offset}, "
-        f"not {to!r}"
+        "The target must be 'earliest', 'latest', a datetime, milliseconds since the epoch, or a dict from partition "
+        f"to offset, not {to!r}."
     )

@@ -163,7 +163,7 @@ class AdminGroups:
 
     def _ask_group(self, group: str, action: str, request: Any, reply: type[Any]) -> Any:
         if not text_of(group, "a group's id"):
-            raise ConfigError("a group's id is text that is not empty")
+            raise ConfigError("The group id must be a non-empty string.")
         calls = CoordinatorCalls(self._client, group, self._config.client_id, lambda: -1)
         try:
             return calls.call(action, request, reply, self._client.request_timeout_s)

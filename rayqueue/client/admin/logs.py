@@ -81,8 +81,8 @@ def truncations(offsets: Any) -> dict[TopicPartition, int]:
         before = whole(offset)
         if before is None or before < OFFSET_END:
             raise OffsetOutOfRange(
-                f"{tp.topic}-{tp.partition}: delete_records takes an offset of at least 0, or -1 for all records, "
-                f"not {offset!r}"
+                f"The offset for {tp.topic}-{tp.partition} must be at least 0, or -1 to delete all records, not "
+                f"{offset!r}."
             )
         wanted[tp] = before
     return wanted

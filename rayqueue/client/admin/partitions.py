@@ -40,9 +40,7 @@ class Election(NamedTuple):
         """Raises UnknownTopicOrPartition; ConfigError: unclean, but no partition is named."""
         if partitions is None:
             if unclean:
-                raise ConfigError(
-                    "elect_leaders(unclean=True) gives up acked records, so name the partitions: elect_leaders([...])"
-                )
+                raise ConfigError("An unclean election can lose acknowledged records, so you must name the partitions.")
             return cls(ElectLeadersRequest(None), None)
         named = [(tp.topic, tp.partition) for tp in topic_partitions(partitions)]
         topics = {name: find(name) for name in dict.fromkeys(name for name, _ in named)}
@@ -69,8 +67,8 @@ def partition_of(topic: TopicInfo, partition: int) -> PartitionInfo:
         if info.partition == partition:
             return info
     raise UnknownTopicOrPartition(
-        f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {partition!r}; "
-        f"add partitions with: rayqueue topic add-partitions {topic.name} N"
+        f"Topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {partition!r}. To add partitions, "
+        f"run `rayqueue topic add-partitions {topic.name} TOTAL`."
     )
 
 
@@ -83,9 +81,11 @@ def reassign_request(
         UnknownTopicOrPartition. InvalidReplicaAssignment, ConfigError: it is not written as it should be.
     """
     if not isinstance(assignment, Mapping):
-        raise ConfigError(f"an assignment is {{(topic, partition): [broker ids] or None}}, not {assignment!r}")
+        raise ConfigError(
+            f"assignment must be a dict from (topic, partition) to a list of broker ids or None, not {assignment!r}."
+        )
     if throttle is not None and (isinstance(throttle, bool) or not isinstance(throttle, int) or throttle < 1):
-        raise ConfigError(f"throttle is a whole number of bytes a second, or None for no limit, not {throttle!r}")
+        raise ConfigError(f"throttle must be an integer in bytes per second, or None for no limit, not {throttle!r}.")
     wanted = {place_of(key): replicas for key, replicas in assignment.items()}
     topics = {name: find(name) for name, _ in wanted}
     changes = []
@@ -101,8 +101,7 @@ def _broker_ids(replicas: Any, topic: str, number: int) -> list[int]:
     ids = list(replicas) if isinstance(replicas, (list, tuple)) else []
     if not ids or not all(isinstance(one, int) and not isinstance(one, bool) for one in ids):
         raise InvalidReplicaAssignment(
-            f"the replicas of {topic}-{number} are a list of broker ids, the preferred leader first, or None to "
-            f"cancel, not {replicas!r}"
+            f"The replicas of {topic}-{number} must be a list of broker ids, or None to cancel, not {replicas!r}."
         )
     return ids
 

@@ -39,9 +39,9 @@ def topic_spec(topic: NewTopic) -> TopicSpec:
         SchemaMismatch: the schema cannot be stored, or has no such key column.
     """
     if not isinstance(topic, NewTopic):
-        raise ConfigError(f"a topic to create is NewTopic(name, partitions, ...), not {topic!r}")
+        raise ConfigError(f"Expected a NewTopic, not {topic!r}.")
     if not isinstance(topic.name, str):
-        raise InvalidTopic(f"a topic's name is text, not {type(topic.name).__name__}")
+        raise InvalidTopic(f"A topic name must be a str, not {type(topic.name).__name__}.")
     partitions = _count(topic.partitions, "partitions", InvalidPartitions)
     factor = topic.replication_factor
     replicas = -1 if factor is None else _count(factor, "replication_factor", InvalidReplicationFactor)
@@ -70,7 +70,7 @@ def _columns(schema: Any) -> pa.Schema | None:
     schema = getattr(schema, "base_schema", schema)  # of a `ray.data.Dataset`
     if not isinstance(schema, pa.Schema):
         raise SchemaMismatch(
-            f"schema is a pyarrow.Schema, not {type(schema).__name__}: pa.schema([('name', pa.string()), ...])"
+            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
         )
     columns = pa.schema(list(typed_log_schema(schema))[:-1])
     for field in columns:
@@ -85,8 +85,8 @@ def _check_zones(field: pa.Field) -> None:
             pa.scalar(0, kind).as_py()
         except (pa.ArrowException, KeyError, ValueError) as error:
             raise SchemaMismatch(
-                f"column {field.name!r} has the unknown time zone {kind.tz!r}: give one such as 'UTC', 'Europe/Berlin' "
-                "or '+02:00'"
+                f"Column {field.name!r} has the unknown time zone {kind.tz!r}. Use a name such as 'UTC' or "
+                "'Europe/Berlin', or an offset such as '+02:00'."
             ) from error
 
 
@@ -109,14 +109,14 @@ def config_texts(config: Mapping[str, Any]) -> dict[str, str]:
         ConfigError: no mapping, an unknown name, a value None, or one setting in two spellings.
     """
     if not isinstance(config, Mapping):
-        raise ConfigError(f"config is a dict of topic settings, not {type(config).__name__}")
+        raise ConfigError(f"config must be a dict of topic settings, not {type(config).__name__}.")
     texts: dict[str, str] = {}
     for key, value in config.items():
         name = topic_setting_name(str(key))
         if value is None:
-            raise ConfigError(f"{name} is None: leave it out to get the default")
+            raise ConfigError(f"{name} cannot be None. Omit it to use the default.")
         if name in texts:
-            raise ConfigError(f"{name} is given twice")
+            raise ConfigError(f"The setting {name} is given twice.")
         texts[name] = checked_text(TOPIC_SETTINGS, name, value, "topic")
     return texts
 
@@ -128,12 +128,12 @@ def config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str
         ConfigError: an unknown name, a malformed value, or the settings would contradict each other.
     """
     if not isinstance(config, Mapping) or not config:
-        raise ConfigError("config is a dict of topic settings, such as {'retention.ms': 60_000}; None resets one")
+        raise ConfigError("config must be a dict of topic settings. A value of None restores the default.")
     removed = {topic_setting_name(str(key)) for key, value in config.items() if value is None}
     changed = config_texts({key: value for key, value in config.items() if value is not None})
     both = removed.intersection(changed)
     if both:
-        raise ConfigError(f"{', '.join(sorted(both))} is both set and reset: give it once")
+        raise ConfigError(f"Cannot both set and reset {', '.join(sorted(both))}.")
     kept = {name: topic.configs[name] for name in topic.overrides if name in topic.configs and name not in removed}
     TopicConfig.parse({**kept, **changed})
     if changed.get("partition.by"):

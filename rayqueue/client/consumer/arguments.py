@@ -41,4 +41,4 @@ def topic_list(topics: Any) -> list[str | re.Pattern[str]]:
         return [topics]
     if isinstance(topics, (list, tuple, set, frozenset)):
         return list(topics)
-    raise ConfigError(f"topics are names, '^patterns' or a list of them, not {topics!r}")
+    raise ConfigError(f"topics must be a name, a '^pattern' or a list of these, not {topics!r}.")

@@ -46,7 +46,7 @@ class Assignment:
             RayQueueError: nothing was ever subscribed to or assigned.
         """
         if self._seen_image < 0:
-            raise RayQueueError("this consumer reads nothing yet: subscribe(topics) or assign(partitions) first")
+            raise RayQueueError("The consumer has no topics. Call subscribe() or assign() first.")
 
     # --- asked for by the user ---------------------------------------------------------------------------------
 
@@ -92,7 +92,7 @@ class Assignment:
         for topic, partition in starts:
             count = len(topics[topic].partitions)
             if not 0 <= partition < count:
-                raise UnknownTopicOrPartition(f"topic {topic!r} has partitions 0 to {count - 1}, not {partition}")
+                raise UnknownTopicOrPartition(f"Topic {topic!r} has partitions 0 to {count - 1}, not {partition}.")
         if self.subscription is not None:
             self.clear()
         self.unassign([key for key in self._machine.cursors if key not in starts])
@@ -247,7 +247,7 @@ def check_callbacks(callbacks: Mapping[str, Any]) -> None:
     """Raises ConfigError where one cannot be called."""
     for name, callback in callbacks.items():
         if callback is not None and not callable(callback):
-            raise ConfigError(f"{name} is a function (consumer, partitions), not {callback!r}")
+            raise ConfigError(f"{name} must be a function that takes (consumer, partitions), not {callback!r}.")
 
 
 def stops(given: Mapping[Any, int]) -> Callable[[list[Key]], dict[Key, int]]:
@@ -261,7 +261,7 @@ def stops(given: Mapping[Any, int]) -> Callable[[list[Key]], dict[Key, int]]:
     def ends_of(keys: list[Key]) -> dict[Key, int]:
         for topic, partition in keys:
             if (topic, partition) not in ends:
-                raise ConfigError(f"stop_at has no offset for {topic}-{partition}, which is assigned")
+                raise ConfigError(f"stop_at has no offset for the assigned partition {topic}-{partition}.")
         return {key: ends[key] for key in keys}
 
     return ends_of

@@ -66,15 +66,11 @@ class Guard:
     def busy() -> RayQueueError:
         """The error for a caller that cannot have the lock."""
         return RayQueueError(
-            "this consumer is in use by another thread: give each thread a consumer of its own, "
-            "or put a lock around the calls"
+            "Another thread is using this consumer. Create one consumer for each thread, or protect it with a lock."
         )
 
     def refusal(self) -> RayQueueError:
         """Why it is shut."""
         if self.foreign:
-            return RayQueueError(
-                "this consumer was made in the parent process and does not survive a fork: "
-                "start this process with multiprocessing's 'spawn' method"
-            )
-        return RayQueueError("this consumer is closed: make a new one")
+            return RayQueueError("A consumer cannot be used after a fork. Use multiprocessing's 'spawn' start method.")
+        return RayQueueError("The consumer is closed. Create a new one.")

@@ -64,7 +64,7 @@ class Positions:
             tp = topic_partition(partition)
             start = start_of(TopicPartition(tp.topic, tp.partition, tp.offset if offset is None else offset))
             if start is None:
-                raise ConfigError(f"seek needs an offset: seek({tp!r}, offset)")
+                raise ConfigError(f"seek() requires an offset, as in seek({tp!r}, offset).")
             cursor = self._cursor(tp)
             self._reader.let_go()
             self._engine.machine.seek(cursor, start)
@@ -139,7 +139,9 @@ class Positions:
             error = cursor.error or self._engine.machine.fatal
             if error is not None:
                 raise type(error)(*error.args)
-            raise RequestTimeout(f"the position in {cursor.topic}-{cursor.partition} is not known yet: try again")
+            raise RequestTimeout(
+                f"Timed out while looking up the position in {cursor.topic}-{cursor.partition}. You can retry."
+            )
 
     def get_watermark_offsets(self, partition: Partition, timeout: float | None = None) -> Watermarks:
         """Returns the log start offset and the high watermark of a partition.
@@ -213,7 +215,7 @@ class Positions:
         cursor = self._engine.machine.cursors.get((tp.topic, tp.partition))
         if cursor is None:
             raise UnknownTopicOrPartition(
-                f"{tp.topic}-{tp.partition} is not read by this consumer: assign it, or subscribe to its topic first"
+                f"{tp.topic}-{tp.partition} is not assigned to this consumer. Assign it, or subscribe and poll first."
             )
         return cursor
 

@@ -208,8 +208,8 @@ class _RowByRow:
             return column[row].as_py()
         except NO_PYTHON_VALUE as error:
             raise SerializationError(
-                f"Python has no value for column {name!r} ({column.type}) of {rows.topic}-{rows.partition} "
-                f"offset {rows.offset_of(row)} ({error}): consume_arrow gives it as it is"
+                f"Cannot convert column {name!r} ({column.type}) of {rows.topic}-{rows.partition} at offset "
+                f"{rows.offset_of(row)} to a Python value ({error}). Use consume_arrow() to read it."
             ) from error
 
 

@@ -86,7 +86,7 @@ class GroupAssignment(Assignment):
         """
         if self.subscription is not None and keys:
             raise ConfigError(
-                "a member of a group reads what the group gives it: pause the partitions, or unsubscribe from the topic"
+                "A group member cannot unassign individual partitions. Pause them, or unsubscribe from the topic."
             )
         self._give_up(keys)
 
@@ -165,7 +165,7 @@ class GroupAssignment(Assignment):
         leaders = self._machine.leaders
         for name in subscription.names:
             if name not in leaders.topics:
-                log.warning("topic %r does not exist (any more): nothing comes from it until it is created", name)
+                log.warning("Topic %r does not exist. The consumer will read it when it is created.", name)
         self._session.subscribe(self._names())
         gone = [key for key, c in self._machine.cursors.items() if not leaders.exists(c.topic, c.topic_id, c.partition)]
         if gone:
@@ -288,7 +288,7 @@ class GroupAssignment(Assignment):
         if not cursors:
             return
         names = ", ".join(f"{cursor.topic}-{cursor.partition}" for cursor in cursors[:5])
-        log.warning("where to begin with %s is not known yet, asking again: %s", names, error)
+        log.warning("Failed to look up the start offset of %s. Retrying: %s", names, error)
         self._again += cursors
         self._retry_ms = now_ms() + self._machine.limits.backoff_ms(10)
 

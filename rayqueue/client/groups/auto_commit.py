@@ -96,7 +96,7 @@ class AutoCommit:
         error = future.exception()
         if error is not None and now_ms >= self._warn_ms:
             self._warn_ms = now_ms + _WARN_EVERY_MS
-            log.warning("committing offsets failed, and is tried again: %s", error)
+            log.warning("Failed to commit offsets. Retrying: %s", error)
 
     def finish(self, cursors: Iterable[Cursor]) -> None:
         """Commits before the cursors are given up. What cannot be committed is read again by the next owner."""
@@ -107,7 +107,9 @@ class AutoCommit:
             self._committer.commit(list(changed.values()))
         except RayQueueError as error:
             names = ", ".join(f"{cursor.topic}-{cursor.partition}" for cursor in list(changed)[:10])
-            log.warning("the last offsets of %s are not committed, so records are read again: %s", names, error)
+            log.warning(
+                "Failed to commit the final offsets of %s, so some records will be read again: %s", names, error
+            )
 
     def _note_asked(self, offsets: Sequence[CommittedOffset]) -> None:
         wanted = {_key(one): one for one in offsets}

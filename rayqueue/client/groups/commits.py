@@ -25,10 +25,7 @@ from rayqueue.message import Message
 from rayqueue.protocol.messages.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
 
-_NO_GROUP = (
-    "a group, and this consumer stands alone: give it one (group_id=...), or keep the offsets yourself (position(tp)) "
-    "and start there with assign([TopicPartition(topic, partition, offset)])"
-)
+_NO_GROUP = "Set group_id, or store the result of position() yourself and pass it to assign() after a restart."
 
 
 _Wanted = list[tuple[str, CommittedOffset]]  # with the topics' names
@@ -154,16 +151,16 @@ class Commits(Positions):
 
     def _of_group(self, what: str) -> Membership:
         if self._membership is None:
-            raise ConfigError(f"{what} needs {_NO_GROUP}")
+            raise ConfigError(f"{what}() requires a consumer group. {_NO_GROUP}")
         return self._membership
 
     def _wanted(self, message: Message | None, offsets: Any) -> _Wanted:
         if message is not None and offsets is not None:
-            raise ConfigError("commit takes a message or offsets, not both")
+            raise ConfigError("commit() takes either a message or offsets, not both.")
         if message is not None:
             if not isinstance(message, Message):
                 raise ConfigError(
-                    f"commit(message) takes a Message, not {message!r}: offsets go into commit(offsets=...)"
+                    f"commit() expected a Message, not {message!r}. To commit offsets, call commit(offsets=...)."
                 )
             topic_id = self._topic_id(message.topic)
             return [
@@ -180,10 +177,10 @@ class Commits(Positions):
     def _given(self, tp: TopicPartition) -> tuple[str, CommittedOffset]:
         offset = start_of(tp)
         if not isinstance(offset, int):
-            raise ConfigError(f"an offset to commit is that of the next record wanted, not {tp.offset!r}")
+            raise ConfigError(f"The offset to commit must be that of the next record to read, not {tp.offset!r}.")
         epoch = whole(-1 if tp.leader_epoch is None else tp.leader_epoch)
         if epoch is None:
-            raise ConfigError(f"a leader_epoch is a whole number, as in a Message, not {tp.leader_epoch!r}")
+            raise ConfigError(f"leader_epoch must be an integer, not {tp.leader_epoch!r}.")
         metadata = text_of(tp.metadata or "", "metadata")
         return tp.topic, CommittedOffset(self._topic_id(tp.topic), tp.partition, offset, epoch, metadata)
 

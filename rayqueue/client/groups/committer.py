@@ -168,7 +168,7 @@ class Committer:
             return asked.done
         with self._changed:
             if self._closed:
-                raise RayQueueError("this consumer is closed: make a new one")
+                raise RayQueueError("The consumer is closed. Create a new one.")
             self._queue.append(asked)
             self._changed.notify_all()
             if self._thread is None:

@@ -59,7 +59,8 @@ class Buffer:
         memory = self.memory
         if size > memory.limit:
             raise RecordTooLarge(
-                f"{size} bytes are more than buffer.memory={memory.limit}: raise it, or send less at once"
+                f"{size} bytes do not fit into buffer.memory={memory.limit}. Raise that setting, or send less data in "
+                "one call."
             )
         deadline = time.monotonic() + self._max_block_ms / 1000
         while not memory.fits(size):
@@ -67,8 +68,9 @@ class Buffer:
             left = deadline - time.monotonic() if bounded else 60.0
             if left <= 0:
                 raise BufferFull(
-                    f"buffer.memory={memory.limit} stayed full for max.block.ms={self._max_block_ms}: the "
-                    "brokers take records more slowly than they are produced, or not at all; slow down, or raise either"
+                    f"The buffer (buffer.memory={memory.limit}) stayed full for max.block.ms={self._max_block_ms}. "
+                    "The brokers are unavailable or slower than the producer. Run `rayqueue status`, produce more "
+                    "slowly, or raise these settings."
                 )
             self._waiting += 1
             self.accumulator.hurry += 1  # has lingering records sent: they fill the memory

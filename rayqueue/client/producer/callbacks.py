@@ -61,4 +61,4 @@ class CallbackThread:
                 try:
                     function(argument)
                 except BaseException:  # sys.exit() too: it would end only this thread, and `flush` waits for it
-                    log.exception("a delivery callback raised; its record is not affected")
+                    log.exception("A delivery callback raised an exception. The record is not affected.")

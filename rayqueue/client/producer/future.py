@@ -221,7 +221,7 @@ class Receipt:
     def _not_yet(self, timeout: float | None, late: Part | None) -> RequestTimeout:
         why = "" if self._trouble is None else self._trouble(self.topic, -1 if late is None else late.partition)
         return RequestTimeout(
-            f"no ack within {timeout} s: the record is still on its way; ask again, or wait longer{why}"
+            f"No acknowledgement arrived within {timeout} s. The producer is still trying to deliver the record{why}"
         )
 
     def call_when_done(self, index: int, function: DoneCallback, argument: Any) -> None:
@@ -254,11 +254,11 @@ def _fresh(error: RayQueueError) -> RayQueueError:
 
 
 def _not_pickled(_: Any) -> NoReturn:
-    raise TypeError("a future stays in the process of its producer: pass on its result()")
+    raise TypeError("A future cannot be pickled. Pass its result() instead.")
 
 
 def _not_awaited(_: Any) -> NoReturn:
-    raise TypeError("there are no asyncio clients yet: await asyncio.to_thread(future.result)")
+    raise TypeError("rayqueue has no asyncio client yet. Use `await asyncio.to_thread(future.result)`.")
 
 
 def _not_there(self: Any, name: str) -> NoReturn:
@@ -333,7 +333,7 @@ class RecordFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
 def tells(on_delivery: OnDelivery) -> DoneCallback:
     """Calls on_delivery(error, metadata) with a future that is done."""
     if not callable(on_delivery):
-        raise TypeError(f"on_delivery is a function, called as f(error, metadata), not {on_delivery!r}")
+        raise TypeError(f"on_delivery must be a function that takes (error, metadata), not {on_delivery!r}.")
     return lambda future: on_delivery(future.exception(0), future.metadata(0))
 
 

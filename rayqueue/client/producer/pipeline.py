@@ -58,8 +58,8 @@ class Pipeline:
     def __init__(self, config: ProducerConfig, identity: Identity | None = None) -> None:
         if config.idempotence_lost:
             log.warning(
-                "this producer is not idempotent although acks=all, because of %s: a retry may write a record twice or "
-                "out of order. Leave that setting out, or say so with enable.idempotence=False",
+                "The producer is not idempotent because of %s, so retries may duplicate or reorder records. Omit "
+                "that setting, or set enable.idempotence=False to silence this warning.",
                 config.idempotence_lost,
             )
         self.config = config
@@ -95,7 +95,9 @@ class Pipeline:
             BrokerNotAvailable, RequestTimeout: nobody told within `max.block.ms`.
         """
         if not isinstance(name, str):
-            raise TypeError(f"the topic is a str, not {type(name).__name__}: produce(topic, value, key)")
+            raise TypeError(
+                f"The topic must be a str, not {type(name).__name__}. The arguments are produce(topic, value, key)."
+            )
         topic = self._topics.get(name)
         return topic if topic is not None else self._open_topic(name)
 
@@ -104,8 +106,8 @@ class Pipeline:
         deadline = time.monotonic() + max_block_ms / 1000
         if not self._opening.acquire(timeout=max_block_ms / 1000):
             raise BrokerNotAvailable(
-                f"no metadata of topic {name!r} within max.block.ms={max_block_ms}: other threads still "
-                "wait for theirs; is the cluster up (`rayqueue status`)?"
+                f"Failed to fetch the metadata of topic {name!r} within max.block.ms={max_block_ms}. Run `rayqueue "
+                "status` to check the cluster."
             )
         try:
             if name in self._topics:
@@ -251,9 +253,13 @@ class Pipeline:
         self._transport.give_up(error)
 
     def _died(self, error: BaseException) -> None:
-        self.buffer.shut(RayQueueError(f"this producer has failed ({error!r}, see the log): make a new one"))
+        self.buffer.shut(
+            RayQueueError(
+                f"The producer has failed with {error!r}. See the log for details, and create a new producer."
+            )
+        )
         self._sender.abort(
-            RayQueueError(f"the producer failed: {error!r}; whether these records were written is not known")
+            RayQueueError(f"The producer failed with {error!r}. These records may or may not have been written.")
         )
 
     def close(self, timeout: float | None) -> int:
@@ -264,7 +270,7 @@ class Pipeline:
             first, self._closed = not self._closed, True
         if not first:
             return 0
-        self.buffer.shut(RayQueueError("this producer is closed: make a new one"))
+        self.buffer.shut(RayQueueError("The producer is closed. Create a new one."))
         try:
             self.flush(timeout)
         finally:
@@ -276,8 +282,11 @@ class Pipeline:
         self._sender.stop(_JOIN_S)
         left = self.buffer.undelivered()
         if left:
-            log.warning("a producer was closed with %d records undelivered", left)
-            error = RayQueueError("the producer was closed before an ack came: whether it was written is not known")
+            log.warning("Closed a producer with %d undelivered records", left)
+            error = RayQueueError(
+                "The producer was closed before the acknowledgement arrived. The record may or may not have been "
+                "written."
+            )
             self._sender.abort(error)
         self._callbacks.stop()
         self.cluster.close()
@@ -305,7 +314,10 @@ def _at_exit() -> None:
             continue
         left = pipeline.buffer.undelivered()
         if left:
-            log.warning("the process ends with %d records undelivered: close() or flush() the producer", left)
+            log.warning(
+                "The process is exiting with %d undelivered records. Call close() or flush() on the producer first.",
+                left,
+            )
         pipeline.close(pipeline.config.request_timeout_ms / 1000)
 
 

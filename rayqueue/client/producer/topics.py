@@ -99,8 +99,8 @@ class ProducerTopic:
         now. Arguments and errors: see there, and `as_table` for the encoding."""
         if self.typed and key_column is not None and key_column != self.key_column:
             raise SchemaMismatch(
-                f"topic {self.name!r} is typed, its key column is {self.key_column!r}, not {key_column!r}: leave "
-                "key_column= out"
+                f"The key column of typed topic {self.name!r} is {self.key_column!r}, not {key_column!r}. Omit "
+                "key_column."
             )
         table = as_table(data, self.schema, self.name, None if self.typed else encoding)
         now_ms = time.time_ns() // 1_000_000
@@ -122,6 +122,7 @@ def call_partitioner(topic: ProducerTopic, key: Any) -> int:
         raise RayQueueError(f"the partitioner raised {type(error).__name__}: {error}") from error
     if not isinstance(partition, (int, np.integer)) or not 0 <= partition < topic.partitions:
         raise UnknownTopicOrPartition(
-            f"the partitioner chose {partition!r}, topic {topic.name!r} has partitions 0 to {topic.partitions - 1}"
+            f"The partitioner returned {partition!r}, but topic {topic.name!r} has partitions 0 to "
+            f"{topic.partitions - 1}."
         )
     return int(partition)

@@ -142,7 +142,7 @@ class Transport:
                     continue
                 del self.topics[name]  # deleted, or replaced by one that is different
                 gone.append(topic)
-                error = UnknownTopicOrPartition(f"topic {name!r} was deleted while records for it were on their way")
+                error = UnknownTopicOrPartition(f"Topic {name!r} was deleted while records for it were in flight.")
                 effects += self._machine.remove_topic(topic.lanes, error)
             busy = self._guard.sending_on
             lanes = [lane for topic in self.topics.values() for lane in topic.lanes] if busy else []

@@ -35,7 +35,7 @@ def reassign_partitions(state: ClusterState, request: ReassignPartitionsRequest,
             topic, partition = partition_of(state, *key)
             name = f"{topic.name}-{partition.partition}"
             if key in asked:
-                raise InvalidReplicaAssignment(f"partition {name} stands twice in the request: leave one out")
+                raise InvalidReplicaAssignment(f"Partition {name} is listed twice. Remove one of the entries.")
             record = _changed(state, topic, partition, change, placement)
             results.append(outcome(name))
         except RayQueueError as error:
@@ -60,7 +60,7 @@ def _changed(
     name, target = f"{topic.name}-{partition.partition}", change.replicas
     if target is None:
         if not partition.target:
-            raise NoReassignmentInProgress(f"partition {name} is not being reassigned: there is nothing to cancel")
+            raise NoReassignmentInProgress(f"Partition {name} has no reassignment to cancel.")
         record = cancelled(state, partition)
     else:
         _check_target(state, topic, partition, target)
@@ -69,8 +69,8 @@ def _changed(
         record = begun(state, partition, target, placement.slot_on)
     if record is None:
         raise NotEnoughReplicas(
-            f"of the replicas that partition {name} would have nobody is in sync and there, so nobody could lead it: "
-            "wait, or let it go on"
+            f"Cannot reassign partition {name}: none of the target replicas is online and in sync. Wait until one of "
+            "them is."
         )
     return record
 
@@ -78,13 +78,19 @@ def _changed(
 def _check_target(state: ClusterState, topic: Topic, partition: PartitionRecord, target: list[int]) -> None:
     name = f"{topic.name}-{partition.partition}"
     if not target or len(set(target)) < len(target):
-        raise InvalidReplicaAssignment(f"replicas of partition {name} are different brokers, at least one: {target}")
+        raise InvalidReplicaAssignment(
+            f"The replicas of partition {name} must be one or more distinct brokers, not {target}."
+        )
     strangers = sorted(set(target) - set(state.brokers))
     if strangers:
         known = ", ".join(map(str, sorted(state.brokers)))
-        raise InvalidReplicaAssignment(f"there is no broker {strangers[0]} for partition {name}: there are {known}")
+        raise InvalidReplicaAssignment(
+            f"Cannot move partition {name} to broker {strangers[0]}, which does not exist. The brokers are {known}."
+        )
     away = sorted(one for one in set(target) - set(partition.replicas) if not state.alive.get(one))
     if away:
-        raise InvalidReplicaAssignment(f"broker {away[0]} is not alive, partition {name} cannot move there: start it")
+        raise InvalidReplicaAssignment(
+            f"Cannot move partition {name} to broker {away[0]}, which is offline. Start the broker first."
+        )
     configured = topic.overrides.get(MIN_INSYNC, state.topic_defaults.get(MIN_INSYNC))
     check_min_insync(configured, len(target), f"partition {name}")

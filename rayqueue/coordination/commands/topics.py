@@ -156,7 +156,9 @@ class _Creation:
     def make(self, spec: TopicSpec) -> None:
         """`add`, whatever the name."""
         if spec.name in self._names:
-            raise TopicAlreadyExists(f"there is a topic {spec.name!r}: delete it first, or use it (exist_ok=True)")
+            raise TopicAlreadyExists(
+                f"Topic {spec.name!r} already exists. Pass exist_ok=True (--exist-ok) to accept an existing topic."
+            )
         if len(spec.topic_id) not in (0, TOPIC_ID_BYTES) or spec.topic_id in self._ids:
             raise InvalidTopic(f"the id of topic {spec.name!r} is taken or malformed: draw {TOPIC_ID_BYTES} new bytes")
         config = self._around.config
@@ -213,8 +215,8 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest, aro
             return _unchanged(state, topic, request.timeout_ms)
         if request.partitions < present:
             raise InvalidPartitions(
-                f"topic {topic.name!r} has {present} partitions, and partitions are never taken away: "
-                f"ask for more than {present}, not {request.partitions}"
+                f"Topic {topic.name!r} has {present} partitions. The new total must be greater than that, not "
+                f"{request.partitions}."
             )
         check_partitions(request.partitions - present, state.partition_count, around.config.max_partitions)
         numbers = range(present, request.partitions)
@@ -236,7 +238,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest, _: Surround
             topic = _topic(state, name)
             check_not_internal(name, "deleted: it holds the offsets of all consumer groups")
             if name in gone:
-                raise UnknownTopicOrPartition(f"topic {name!r} stands twice in the request")
+                raise UnknownTopicOrPartition(f"Topic {name!r} is listed twice.")
         except RayQueueError as error:
             results.append(outcome(name, error))
             continue
@@ -253,7 +255,7 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, around: Surro
         topic = _topic(state, request.name)
         named = {topic_setting_name(key): value for key, value in request.configs.items()}
         if len(named) < len(request.configs):
-            raise ConfigError("a setting is given twice, in two spellings: leave one of the two out")
+            raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
         after = {name: value for name, value in topic.overrides.items() if name not in named}
         after |= {name: value for name, value in named.items() if value is not None}
         checked = checked_overrides(after, around.config.socket_request_max_bytes)

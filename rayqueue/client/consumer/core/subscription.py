@@ -30,14 +30,14 @@ class Subscription:
             if isinstance(topic, re.Pattern):
                 self.patterns.append(topic)
             elif not isinstance(topic, str) or not topic:
-                raise ConfigError(f"a topic is a name or a '^pattern', not {topic!r}")
+                raise ConfigError(f"A topic must be a name or a '^pattern', not {topic!r}.")
             elif topic.startswith("^"):
                 self.patterns.append(_compiled(topic))
             else:
                 names.append(topic)
         self.names = tuple(dict.fromkeys(names))
         if not self.names and not self.patterns:
-            raise ConfigError("subscribe to at least one topic; unsubscribe() ends a subscription")
+            raise ConfigError("subscribe() requires at least one topic. To end a subscription, call unsubscribe().")
 
     def asks(self) -> list[str] | None:
         """The topics whose metadata is needed; None: of all."""

@@ -364,8 +364,8 @@ class Delivery:
         node = self._nodes.get(lane.node)
         error = (node.last_error if node is not None else None) or (batch.last_error if batch else lane.last_error)
         if error is not None:
-            return f"; last error: {type(error).__name__}: {error}"
-        return "; the partition has no leader (`rayqueue status`)" if lane.node is None else ""
+            return f". The last error was {type(error).__name__}: {error}"
+        return ". The partition has no leader. Run `rayqueue status` for details." if lane.node is None else ""
 
     def _silent(self, key: Hashable, node: Node, now_ms: float) -> list[Effect]:
         """Looks after a node that does not answer: it may hang or be lost though its link stands. First refreshes the

@@ -40,7 +40,7 @@ def cast_column(column: pa.ChunkedArray, field: pa.Field, topic: str) -> pa.Chun
     """
     given = column.type
     if column.null_count and not field.nullable:
-        raise SchemaMismatch(f"column {field.name!r} has nulls, but topic {topic!r} allows none there")
+        raise SchemaMismatch(f"Column {field.name!r} contains nulls, but it is not nullable in topic {topic!r}.")
     if given == field.type:
         return column
     try:
@@ -173,6 +173,6 @@ def _same(one: pa.ChunkedArray, other: pa.ChunkedArray) -> bool:
 
 def _mismatch(field: pa.Field, given: pa.DataType, topic: str, why: str) -> SchemaMismatch:
     return SchemaMismatch(
-        f"column {field.name!r} is {given}, topic {topic!r} has {field.type} ({why}): cast it, or create a topic that "
-        "has this type"
+        f"Cannot convert column {field.name!r} from {given} to {field.type} for topic {topic!r} ({why}). Cast the "
+        "column, or create a topic with its type."
     )

@@ -46,13 +46,15 @@ def table_of_dicts(rows: Sequence[Any], schema: pa.Schema, topic: str, encoding:
     if not rows:
         return schema.empty_table()
     if encoding.key is not None and encoding.key_column == "value":
-        raise SerializationError("key_column='value' with a key_serializer: give the keys as a column 'key'")
+        raise SerializationError(
+            "key_column='value' cannot be used with a key_serializer. Put the keys in a column named 'key'."
+        )
     names: dict[str, None] = {}
     for row in rows:
         if not isinstance(row, Mapping):
             raise SchemaMismatch(
-                f"a list for produce_batch holds dicts of columns, not {type(row).__name__}; "
-                "produce() takes a single record"
+                f"The list for produce_batch() must contain dicts, not {type(row).__name__}. Use produce() for a "
+                "single record."
             )
         names.update(dict.fromkeys(row))
     columns = {name: _column(name, [row.get(name) for row in rows], schema, topic, encoding) for name in names}
@@ -70,7 +72,7 @@ def _column(name: str, values: list[Any], schema: pa.Schema, topic: str, encodin
     try:
         return exact_array(values, kind)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-        raise SchemaMismatch(f"column {name!r} of topic {topic!r} is {kind}: {error}") from error
+        raise SchemaMismatch(f"Column {name!r} of topic {topic!r} has type {kind}: {error}") from error
 
 
 def _complete(columns: dict[str, Any], count: int, schema: pa.Schema, encoding: Encoding) -> None:
@@ -97,8 +99,8 @@ def check_serialized(table: pa.Table, encoding: Encoding) -> None:
         if not (pa.types.is_null(kind) or _is_bytes(kind)):
             what = "value" if name == "value" else "key"
             raise SerializationError(
-                f"the {what}_serializer takes Python values, column {name!r} of the table is {kind}: produce a list of "
-                "dicts (table.to_pylist()), or make the column bytes or text first, which is sent as it is"
+                f"The {what}_serializer cannot be applied to column {name!r} ({kind}) of a table. Pass "
+                "table.to_pylist(), or convert the column to bytes or strings."
             )
 
 

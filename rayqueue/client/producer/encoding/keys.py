@@ -69,7 +69,9 @@ def key_bytes_of(column: pa.Array, name: str) -> tuple[npt.NDArray[np.uint8], np
     elif types.is_decimal(kind):
         return _variable(column.cast(pa.string()), np.dtype(np.int32))
     else:
-        raise SchemaMismatch(f"the column {name} of type {kind} cannot be a key: use text, bytes, a number or a time")
+        raise SchemaMismatch(
+            f"Column {name} of type {kind} cannot be a key. Use a string, binary, numeric or temporal column."
+        )
     return data, np.arange(count + 1, dtype=np.int64) * width
 
 

@@ -38,15 +38,15 @@ def timestamp_ms(timestamp: Any) -> int:
         ms = int(timestamp)
         if ms in _LIKELY_SECONDS:
             warnings.warn(
-                "a timestamp is ms since the epoch, and this one looks like seconds: it is taken for early 1970, and "
-                "retention deletes records that old",
+                "A timestamp appears to be in seconds instead of milliseconds. It is interpreted as a time in 1970, "
+                "so retention will delete the record.",
                 RuntimeWarning,
                 stacklevel=4,
             )
     else:
         kind = type(timestamp).__name__
         raise SerializationError(
-            f"a timestamp is ms since the epoch, int(1000 * time.time()), or a datetime, not {kind}"
+            f"A timestamp must be a datetime or an integer in milliseconds since the epoch, not {kind}."
         )
     check_range(ms)
     return ms
@@ -60,7 +60,7 @@ def check_range(ms: int) -> None:
     """
     if not 0 <= ms <= MAX_TIMESTAMP_MS:
         raise SerializationError(
-            f"timestamp {ms} ms is not between 1970 and 2255: give ms since the epoch, not s or ns"
+            f"The timestamp {ms} is not between the years 1970 and 2255. Use milliseconds since the epoch."
         )
 
 
@@ -74,7 +74,7 @@ def header_pairs(headers: Headers) -> list[tuple[str, bytes | None]]:
     made = []
     for pair in given if isinstance(given, Iterable) else [given]:
         if not isinstance(pair, (tuple, list)) or len(pair) != 2 or not isinstance(pair[0], str):
-            raise SerializationError(f"headers are pairs of a str and bytes or str, or a dict of them, not {pair!r}")
+            raise SerializationError(f"A header must be a pair of a str and bytes or str, not {pair!r}.")
         to_bytes(pair[0], "header name")
         made.append((pair[0], to_bytes(pair[1], "header")))
     return made

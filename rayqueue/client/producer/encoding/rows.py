@@ -36,21 +36,23 @@ class RowChecker:
         """
         if type(row) is not dict and not isinstance(row, Mapping):
             raise SchemaMismatch(
-                f"topic {self._topic!r} has columns {', '.join(f.name for f in self._fields)}: its value is a dict of "
-                f"them, not {type(row).__name__}"
+                f"Topic {self._topic!r} is typed, so the value must be a dict with the columns "
+                f"{', '.join(f.name for f in self._fields)}, not {type(row).__name__}."
             )
         unknown = row.keys() - self._names
         if unknown:
             raise SchemaMismatch(
-                f"topic {self._topic!r} has no column {sorted(map(str, unknown))[0]!r}: its columns are "
-                f"{', '.join(f.name for f in self._fields)}"
+                f"Topic {self._topic!r} has no column {sorted(map(str, unknown))[0]!r}. Its columns are "
+                f"{', '.join(f.name for f in self._fields)}."
             )
         copy, size = {**row}, 0
         for name, nullable, check in self._checks:
             value = copy.get(name)
             if value is None:
                 if not nullable:
-                    raise SchemaMismatch(f"column {name!r} of topic {self._topic!r} takes no null: give it a value")
+                    raise SchemaMismatch(
+                        f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value."
+                    )
                 continue
             try:
                 if type(value) not in PLAIN:
@@ -59,8 +61,8 @@ class RowChecker:
             except (pa.ArrowException, TypeError, ValueError, OverflowError, RecursionError) as error:
                 kind = next(field.type for field in self._fields if field.name == name)
                 raise SchemaMismatch(
-                    f"column {name!r} of topic {self._topic!r} is {kind}, not {type(row[name]).__name__} "
-                    f"({str(error).splitlines()[0]})"
+                    f"Column {name!r} of topic {self._topic!r} has type {kind} and cannot store this "
+                    f"{type(row[name]).__name__} ({str(error).splitlines()[0]})."
                 ) from error
         return copy, size
 

@@ -32,8 +32,8 @@ def to_bytes(value: Any, what: str) -> bytes | None:
             raise SerializationError(f"the {what} is a str that is not valid Unicode: {error}") from error
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    hint = f"pass {what}_serializer='json' or a function to Producer, or " if what in ("key", "value") else ""
-    raise SerializationError(f"a {what} is bytes, str or None, not {type(value).__name__}: {hint}convert it")
+    hint = f" Convert it, or pass {what}_serializer='json' to the Producer." if what in ("key", "value") else ""
+    raise SerializationError(f"A {what} must be bytes, str or None, not {type(value).__name__}.{hint}")
 
 
 def serializer(given: Any, what: str) -> Serializer:
@@ -61,7 +61,7 @@ def _json(value: Any) -> bytes:
     made = msgspec.json.encode(value)
     # msgspec writes null for what JSON has no word for; whoever reads it would not know that there was a number.
     if b"null" in made and _not_finite(msgspec.to_builtins(value)):
-        raise ValueError("JSON has no NaN and no infinity: make it None")
+        raise ValueError("JSON cannot represent NaN or infinity. Use None instead.")
     return made
 
 
@@ -89,7 +89,7 @@ def _guard(function: Callable[[Any], Any], what: str) -> Serializer:
         except Exception as error:
             raise SerializationError(f"the {what} serializer failed on a {type(value).__name__}: {error}") from error
         if made is not None and not isinstance(made, (bytes, bytearray, memoryview, str)):
-            raise SerializationError(f"the {what} serializer made a {type(made).__name__}; it has to make bytes or str")
+            raise SerializationError(f"The {what} serializer must return bytes or str, not {type(made).__name__}.")
         return to_bytes(made, what)
 
     return serialize

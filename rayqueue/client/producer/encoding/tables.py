@@ -61,7 +61,7 @@ def _arrow_table(data: Any, schema: pa.Schema) -> pa.Table:
             # Arrow would share the memory of NumPy's columns, which the caller may change before they are sent.
             return pa.Table.from_pandas(frame.copy(), preserve_index=False)
         except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-            raise SchemaMismatch(f"the DataFrame does not fit Arrow columns: {error}") from error
+            raise SchemaMismatch(f"Cannot convert the DataFrame to Arrow: {error}") from error
     why: Exception | None = None
     if hasattr(data, "__arrow_c_stream__"):
         try:
@@ -69,9 +69,9 @@ def _arrow_table(data: Any, schema: pa.Schema) -> pa.Table:
         except (pa.ArrowException, TypeError, ValueError) as error:  # one column, such as a pandas Series
             why = error
     raise SchemaMismatch(
-        f"produce_batch takes a pyarrow Table or RecordBatch, a pandas DataFrame or a list of dicts, not "
-        f"{type(data).__name__}; pa.table() makes one of a dict of lists, produce() takes a single record, and "
-        "write_topic() a Dataset of Ray Data"
+        "produce_batch() takes a pyarrow Table or RecordBatch, a DataFrame or a list of dicts, not "
+        f"{type(data).__name__}. Use pa.table() for a dict of lists, produce() for a single record, or write_topic() "
+        "for a Ray dataset."
     ) from why
 
 
@@ -84,8 +84,8 @@ def _check_index(table: pa.Table | pa.RecordBatch, schema: pa.Schema) -> None:
         name = index.get("name") if isinstance(index, dict) else None
         if name in schema.names and name not in table.schema.names:
             raise SchemaMismatch(
-                f"column {name!r} was the index of a DataFrame, of which pandas has written no column: say "
-                "preserve_index=True to Table.from_pandas, index=True to DataFrame.to_parquet"
+                f"Column {name!r} was the index of a DataFrame and is missing from the table. Pass "
+                "preserve_index=True to Table.from_pandas, or index=True to DataFrame.to_parquet."
             )
 
 
@@ -127,21 +127,21 @@ def fit_table(
     names = [name for name in table.column_names if name not in IGNORED_COLUMNS and not _numbers_rows(name, schema)]
     doubled = sorted({name for name in names if names.count(name) > 1})
     if doubled:
-        raise SchemaMismatch(f"column {doubled[0]!r} stands twice in the table: rename one")
+        raise SchemaMismatch(f"The table has two columns named {doubled[0]!r}. Rename one of them.")
     columns = {name: table.column(name) for name in names}
     if not typed:
         if key_column is not None and key_column != "key":
             _rename_key(columns, key_column, topic)
         if "value" not in columns:
             raise SchemaMismatch(
-                f"topic {topic!r} has no schema, so a table for it needs a column 'value'; columns of your own need a "
-                "topic created with schema="
+                f"Topic {topic!r} is untyped, so the table must have a column named 'value'. To store your own "
+                "columns, create a topic with a schema."
             )
     unknown = sorted(columns.keys() - set(schema.names))
     if unknown:
-        hint = "" if typed else " (a topic without schema has key, value, headers, timestamp)"
+        hint = "" if typed else " (an untyped topic has only key, value, headers and timestamp)"
         raise SchemaMismatch(
-            f"topic {topic!r} has no column {unknown[0]!r}{hint}: drop it, or create a topic that has it"
+            f"Topic {topic!r} has no column {unknown[0]!r}{hint}. Drop the column, or create a topic that has it."
         )
     arrays = [_column(columns.get(field.name), field, table.num_rows, topic, now_ms) for field in schema]
     return pa.RecordBatch.from_arrays([_one(array) for array in arrays], schema=schema)
@@ -177,7 +177,9 @@ def _rename_key(columns: dict[str, pa.ChunkedArray], key_column: str, topic: str
     if not isinstance(key_column, str) or key_column not in columns:
         raise SchemaMismatch(f"key_column={key_column!r} is not a column of the table ({', '.join(columns)})")
     if "key" in columns:
-        raise SchemaMismatch(f"the table has a column 'key' and key_column={key_column!r}: leave one of the two out")
+        raise SchemaMismatch(
+            f"The table has a column named 'key', and key_column={key_column!r} is also given. Use only one of them."
+        )
     column = columns[key_column] if key_column == "value" else columns.pop(key_column)
     if pa.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
@@ -295,8 +297,8 @@ def _fits(batch: pa.RecordBatch, limit: int) -> bool:
 def too_large(what: str, size: int, limit: int, topic: str) -> RecordTooLarge:
     """The error for a record of `size` bytes."""
     return RecordTooLarge(
-        f"{what} has {size} bytes, above max.message.bytes={limit} of topic {topic!r}: send less in one record, or "
-        f"raise it with `rayqueue topic alter-config {topic} max.message.bytes=...`"
+        f"The size of {what} is {size} bytes, which exceeds max.message.bytes={limit} of topic {topic!r}. Send "
+        f"smaller records, or run `rayqueue topic alter-config {topic} max.message.bytes=SIZE`."
     )
 
 

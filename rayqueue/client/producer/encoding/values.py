@@ -81,7 +81,7 @@ def _each(value: Any, convert: Convert | None) -> Any:
 def _whole(value: Any) -> Any:
     if type(value) is not int and isinstance(value, (float, np.floating, Decimal, Fraction)):
         if not math.isfinite(value) or value != int(value):
-            raise ValueError(f"{value} is no whole number")
+            raise ValueError(f"{value} is not an integer")
         return int(value)
     return value
 
@@ -140,7 +140,7 @@ def _clock(value: Any, kind: Any) -> Any:
     elif isinstance(value, pa.Scalar):
         return value  # Arrow takes it only if it has the column's type
     elif pa.types.is_time(kind) and not 0 <= _whole(value) < _DAY[kind.unit]:
-        raise ValueError(f"{value} {kind.unit} is no time of day")
+        raise ValueError(f"{value} {kind.unit} is not a time of day")
     return _whole(value)
 
 
@@ -163,7 +163,7 @@ def _date(value: Any) -> Any:
         if value != value:
             return None
         if value.time() != time(0) or getattr(value, "nanosecond", 0) != 0:
-            raise ValueError(f"{value} is no date: it has a time of day")
+            raise ValueError(f"{value} is not a date, because it has a time of day")
     elif not isinstance(value, date):
         _whole(value)
     return value
@@ -171,14 +171,14 @@ def _date(value: Any) -> Any:
 
 def _list(convert: Convert | None, values: Any) -> Any:
     if type(values) is not list and isinstance(values, (str, bytes, Mapping)):
-        raise TypeError(f"a {type(values).__name__} is no list")
+        raise TypeError(f"expected a list, not {type(values).__name__}")
     return values if convert is None else [_each(value, convert) for value in values]
 
 
 def _struct(value: Any, fields: dict[str, Convert | None]) -> dict[str, Any]:
     given = dict(map(_pair, _items(value)))
     if len(given) < len(value):
-        raise ValueError("a field stands twice")
+        raise ValueError("a field is given twice")
     unknown = given.keys() - fields.keys()
     if unknown:
         raise ValueError(f"there is no field {sorted(map(str, unknown))[0]!r}")
@@ -195,5 +195,5 @@ def _items(value: Any) -> Any:
 
 def _pair(pair: Any) -> tuple[Any, Any]:
     if not isinstance(pair, (tuple, list)) or len(pair) != 2:
-        raise TypeError(f"{pair!r} is no pair of key and value")
+        raise TypeError(f"{pair!r} is not a key-value pair")
     return pair[0], pair[1]
