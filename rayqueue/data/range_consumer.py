@@ -127,7 +127,7 @@ class RangeConsumer(OffsetConsumer):
         try:
             held = bounds_of(self.client, self.topic, self.partitions_at_work())
         except RayQueueError as error:
-            self._try_on(error, f"the ends of {self.topic} cannot be asked for, so it goes by what was told")
+            self._try_on(error, f"Failed to look up the end offsets of {self.topic}")
             return
         for partition, bounds in held.items():
             self.learn_bounds(partition, bounds.low, bounds.high)
@@ -146,7 +146,7 @@ class RangeConsumer(OffsetConsumer):
             except RayQueueError as error:
                 if self._stopped.is_set():
                     raise
-                self._try_on(error, f"offsets of {self.topic} are not committed yet")
+                self._try_on(error, f"Failed to commit the offsets of {self.topic}")
                 if not self.is_joining:
                     continue
                 lost = error

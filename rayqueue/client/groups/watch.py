@@ -68,9 +68,9 @@ class PollWatch:
         member = session.machine.member
         lag = self._lag()
         leaves = self._leave and self.polled_ms == polled_ms  # it may have polled while the lag was asked for
-        what = "it leaves the group until the next poll" if leaves else "it stays a member"
+        what = "It leaves the group until the next poll" if leaves else "It keeps its partitions"
         log.warning(
-            "group %r: poll was not called for %.0f s (max.poll.interval.ms), %s; %s",
+            "A member of group %r has not polled for %.0f s (max.poll.interval.ms). %s (%s).",
             member.group_id, (now_ms - polled_ms) / 1000, what, lag,
         )  # fmt: skip
         if leaves:

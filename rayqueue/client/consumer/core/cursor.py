@@ -236,7 +236,7 @@ class Cursor:
     def held_range(self) -> str:
         """The partition and the offsets that it holds, for an error about one that it does not."""
         name, last = f"{self.topic}-{self.partition}", self.high_watermark - 1
-        return f"{name}, which has offsets {self.log_start} to {last}. Call seek(), or set auto.offset.reset."
+        return f"{name}, which has offsets {self.log_start} to {last}"
 
     @property
     def wants_data(self) -> bool:

@@ -37,6 +37,7 @@ from rayqueue.protocol.messages.metadata import Endpoint, TopicInfo
 
 # A position that the group's code finds out: the machine looks nothing up, and waits until the cursor is moved.
 COMMITTED = "committed"
+_SEEK_ADVICE = "Call seek(), or set auto.offset.reset."
 
 
 class Fetcher:
@@ -320,7 +321,7 @@ class Fetcher:
                 self.fail(cursor, found)
             elif cursor.reset == "none":
                 cursor.log_start, cursor.high_watermark = found
-                self.fail(cursor, OffsetOutOfRange(f"no start is known for {cursor.held_range}"))
+                self.fail(cursor, OffsetOutOfRange(f"No start offset is set for {cursor.held_range}. {_SEEK_ADVICE}"))
             else:
                 cursor.attempts = 0
                 cursor.reset = None
@@ -384,10 +385,12 @@ class Fetcher:
     def _reset(self, cursor: Cursor) -> bool:
         """Applies `auto.offset.reset` to a cursor whose offset the leader does not have; False: it has failed."""
         if self.limits.reset == "none":
-            self.fail(cursor, OffsetOutOfRange(f"offset {cursor.position} is not in {cursor.held_range}"))
+            self.fail(
+                cursor, OffsetOutOfRange(f"Offset {cursor.position} is outside {cursor.held_range}. {_SEEK_ADVICE}")
+            )
             return False
         self._effects.append(
-            Warn(f"offset {cursor.position} is not in {cursor.held_range}; auto.offset.reset={self.limits.reset}")
+            Warn(f"Offset {cursor.position} is outside {cursor.held_range}. Resetting to {self.limits.reset}.")
         )
         cursor.unmappable_epoch = -1
         cursor.move_by_reset(self.limits.reset)

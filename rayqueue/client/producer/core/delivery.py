@@ -353,10 +353,10 @@ class Delivery:
         return effects
 
     def _timeout(self, batch: Batch) -> DeliveryTimeout:
-        known = "the outcome is not known" if batch.sent else "it was never sent"
+        known = "They may or may not have been written" if batch.sent else "They were never sent"
         return DeliveryTimeout(
-            f"no ack for {batch.record_count} records of {batch.lane.topic}-{batch.lane.partition} within "
-            f"delivery.timeout.ms={self._settings.delivery_timeout_ms:g}: {known}{self.trouble(batch.lane, batch)}"
+            f"{batch.record_count} records for {batch.lane.topic}-{batch.lane.partition} were not acknowledged within "
+            f"delivery.timeout.ms={self._settings.delivery_timeout_ms:g}. {known}{self.trouble(batch.lane, batch)}"
         )
 
     def trouble(self, lane: Lane, batch: Batch | None = None) -> str:
