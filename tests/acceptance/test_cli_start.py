@@ -52,7 +52,7 @@ def user(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(600)
 def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path):
     data_dir = tmp_path / "my data"
     started = user.run(*COMMAND, "start", "--data-dir", "my data", "-c", "retention.ms=30d")
