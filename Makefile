@@ -1,16 +1,23 @@
-# rayqueue: everything a developer runs. Needs make, bash and Python 3.10 or newer; the rest goes into .venv.
+# Every target needs only make, Bash and Python 3.10 or later. Dependencies are installed into .venv.
 #
-#   make demo      the main job on real data, start to finish
-#   make ingest-demo  a pipeline of datasets, killed in the middle and resumed
-#   make test      all tests but slow ones   make test-slow  the slow ones
-#   make coverage  lines and branches of the pure cores that their tests run
-#   make lint      ruff and import-linter    make format     let ruff mend what it can
-#   make types     mypy on the built wheel   make wheel      sdist and wheel into dist/
-#   make bench     the benchmarks            make soak       longer property, crash and simulation runs
-#   make chaos     random faults on Ray      make chaos-check  fixed chaos seeds and a planted bug
-#   make clean     what was built            make distclean  .venv too
+#   make demo         Run a pipeline on real data, with process kills
+#   make ingest-demo  Run a Ray Data pipeline that is killed and resumed
+#   make docs         Build the documentation site in build/site
+#   make test         Run the fast tests
+#   make test-slow    Run the slow tests, including the documentation examples
+#   make coverage     Measure the test coverage of the state machines
+#   make soak         Run long randomized, crash and simulation tests
+#   make chaos        Inject random faults into a cluster on Ray
+#   make chaos-check  Run fixed chaos seeds and a planted bug
+#   make bench        Run the benchmarks
+#   make lint         Check the style and the import rules
+#   make format       Format the code
+#   make types        Check the types
+#   make wheel        Build the wheel and the sdist in dist/
+#   make clean        Delete build output
+#   make distclean    Delete build output and .venv
 #
-# PYTHON=python3.12 chooses an interpreter, VENV=dir another place; ARGS="..." is passed on to the program.
+# PYTHON=python3.12 selects the interpreter, and VENV=dir the environment. ARGS="..." is passed to the program.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -22,32 +29,33 @@ VENV ?= .venv
 ARGS ?=
 BIN := $(VENV)/bin
 
-# A stamp stands for "the project is installed, with these extras"; it is made again when pyproject.toml changes.
+# Each stamp file records that an extra is installed. It is rebuilt when pyproject.toml changes.
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
 
-.PHONY: help demo ingest-demo test test-slow coverage soak chaos chaos-check lint format types wheel bench clean distclean
+.PHONY: help demo ingest-demo docs test test-slow coverage soak chaos chaos-check bench
+.PHONY: lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null || { \
-	  echo "rayqueue needs Python 3.10 or newer; '$(PYTHON)' is $$($(PYTHON) --version 2>/dev/null || echo missing)." >&2; \
-	  echo "Install one, or name it: make PYTHON=python3.12 ..." >&2; exit 1; }
+	  echo "rayqueue needs Python 3.10 or later, but '$(PYTHON)' is $$($(PYTHON) --version 2>/dev/null || echo missing)." >&2; \
+	  echo "Install a newer Python, or select one with: make PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
-	  echo "This Python cannot make virtual environments. On Debian or Ubuntu: sudo apt install python3-venv" >&2; exit 1; }
-	@echo "Making the virtual environment $(VENV)"
+	  echo "This Python cannot create virtual environments. On Debian or Ubuntu, run: sudo apt install python3-venv" >&2; exit 1; }
+	@echo "Creating the virtual environment $(VENV)"
 	$(PYTHON) -m venv $(VENV)
 
 $(DEV): pyproject.toml | $(BIN)/python
-	@echo "Installing rayqueue with its extras demo and dev (once; some minutes)"
+	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[demo,dev]'
 	@touch $@
 
 $(BENCH): $(DEV)
-	@echo "Installing the extra bench (once)"
+	@echo "Installing the benchmark dependencies"
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
 	@touch $@
 
@@ -56,10 +64,9 @@ $(DOCS): $(DEV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	@touch $@
 
-.PHONY: docs
 docs: $(DOCS)
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
-	@echo "Open build/site/index.html in a browser."
+	@echo "Open build/site/index.html in a browser. To use the search box, run $(BIN)/mkdocs serve instead."
 
 demo: $(DEV)
 	$(BIN)/rayqueue demo $(ARGS)
@@ -120,7 +127,7 @@ wheel: $(DEV)
 	$(BIN)/python -m build --outdir dist . > /dev/null
 	@ls -l dist
 
-# On an ordinary install: checkers do not see the finder of an editable one, and rayqueue.actors lies elsewhere here.
+# mypy checks the installed wheel, because it cannot find rayqueue.actors in an editable install.
 types: wheel
 	rm -rf build/types
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target build/types dist/*.whl

@@ -64,7 +64,7 @@ def pytest_collection_finish() -> None:
 @functools.cache
 def needs_ray(path: Path) -> bool:
     """Returns whether a test file uses the shared Ray instance."""
-    return re.search(r"\b(one_ray|ray_connection|ray_address)\b", path.read_text()) is not None
+    return re.search(r"\b(ray_connection|ray_address)\b", path.read_text()) is not None
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -1,4 +1,4 @@
-"""Chaos on a real Ray cluster of three nodes on this machine; see docs/testing.md. Exit status 1: it was not good."""
+"""Injects faults into a three-node Ray cluster on this machine. The exit status is 1 if the run finds an anomaly."""
 
 from __future__ import annotations
 

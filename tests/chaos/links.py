@@ -20,7 +20,7 @@ ADVERTISED_HOST = "127.0.0.2"
 CHUNK = 256 * 1024
 BROKER_PORTS = 32
 # Group coordinators listen on the ports after the first offset, as many as brokers; coordinators and replica actors on
-# those after the second (docs/operations.md).
+# those after the second (docs/deployment.md).
 GROUPS_OFFSET = 500
 OTHERS_OFFSET = 1000
 OTHER_PORTS = 64

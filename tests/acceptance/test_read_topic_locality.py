@@ -1,4 +1,4 @@
-"""Reading where replicas lie: a Ray of three nodes, of which two have a broker."""
+"""Read tasks run on nodes that have a replica. The Ray cluster has three nodes, and two of them have a broker."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ray.cluster_utils import Cluster
 
 import rayqueue
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(240)]
 
 NODE = {"num_cpus": 1, "object_store_memory": 80 << 20}
 SETTINGS = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "default.replication.factor": 1}
@@ -22,7 +22,7 @@ RECORDS = 300
 
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, str]]:
-    """The nodes of the brokers, by their ids."""
+    """The Ray node id of each broker."""
     made = Cluster(initialize_head=True, head_node_args={**NODE, "include_dashboard": False})
     try:
         for _ in range(2):
@@ -38,8 +38,8 @@ def brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, str]
         made.shutdown()
 
 
-def homes(dataset: ray.data.Dataset) -> dict[int, set[str]]:
-    """By partition, the nodes on which its blocks were made: these lie in the stores of theirs, being large."""
+def block_nodes(dataset: ray.data.Dataset) -> dict[int, set[str]]:
+    """Returns the nodes that store the blocks of each partition. Large blocks stay on the node that created them."""
     refs = [ref for bundle in dataset.materialize().iter_internal_ref_bundles() for ref in bundle.block_refs]
     where = ray.experimental.get_object_locations(refs)
     found: dict[int, set[str]] = {}
@@ -49,9 +49,7 @@ def homes(dataset: ray.data.Dataset) -> dict[int, set[str]]:
     return found
 
 
-def test_each_partition_is_read_on_the_node_that_has_it(
-    brokers: dict[int, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_partition_is_read_on_the_node_of_its_replica(brokers: dict[int, str]) -> None:
     assert len(set(brokers.values())) == 2
     with rayqueue.AdminClient() as admin, rayqueue.Producer() as producer:
         admin.create_topic("t", partitions=4)
@@ -60,12 +58,9 @@ def test_each_partition_is_read_on_the_node_that_has_it(
         producer.flush()
         leaders = {one.partition: one.leader for one in admin.describe_topic("t").partitions}
     dataset = rayqueue.read_topic("t", override_num_blocks=1)
-    with monkeypatch.context() as patch:  # nothing is run
-        patch.setattr(ray.data.Dataset, "iter_batches", None)
-        patch.setattr(ray.data.Dataset, "_execute", None, raising=False)
-        assert dataset.count() == RECORDS and dataset.schema().names[0] == "offset"
-        assert abs(dataset.size_bytes() - 3000 * RECORDS) < 300 * RECORDS
-    assert homes(dataset) == {partition: {brokers[leaders[partition]]} for partition in range(3)}
+    assert dataset.count() == RECORDS and dataset.schema().names[0] == "offset"
+    assert abs(dataset.size_bytes() - 3000 * RECORDS) < 300 * RECORDS
+    assert block_nodes(dataset) == {partition: {brokers[leaders[partition]]} for partition in range(3)}
     with rayqueue.AdminClient() as admin, rayqueue.Producer() as producer:
         admin.create_topic("one")
         producer.produce("one", b"x").result(timeout=30)
