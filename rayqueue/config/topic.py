@@ -71,8 +71,8 @@ TOPIC_SETTINGS = table(
         "min.insync.replicas",
         1,
         integer(1, 1000),
-        "Minimum number of in-sync replicas for a write with `acks=all`. If it is not set, a topic with several "
-        "replicas uses its replication factor minus 1.",
+        "Minimum number of in-sync replicas for a write with `acks=all`. The default of 1 applies only to a "
+        "topic with one replica. Other topics default to their replication factor minus 1.",
     ),
     Setting(
         "max.message.bytes",

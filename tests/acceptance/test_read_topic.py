@@ -77,7 +77,7 @@ def test_count_schema_and_size_match_the_data(env: Env, filled: str) -> None:
     assert whole.schema() == dataset.schema()
 
 
-@pytest.mark.parametrize(("blocks", "mapped"), [(1, True), (7, False), pytest.param(60, True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("blocks", "mapped"), [(1, True), (7, False), pytest.param(60, True, marks=pytest.mark.soak)])
 def test_each_record_is_read_once_with_any_number_of_tasks(env: Env, filled: str, blocks: int, mapped: bool) -> None:
     dataset = read(env, filled, override_num_blocks=blocks, mapped_reads=mapped)
     whole = dataset.materialize()

@@ -273,7 +273,8 @@ def test_stream_continues_after_a_group_coordinator_outage(single: Env, group, s
         single.cluster.stop_group_coordinator(0)
         caplog.clear()
         worker.proceed.set()
-        wait_until(lambda: any(record.name.startswith("rayqueue.data") for record in caplog.records))
+        # The stream logs a warning when its commit fails or its session expires.
+        wait_until(lambda: any(record.name == "rayqueue.consumer" for record in caplog.records))
         single.cluster.start_group_coordinator(0)
         fill_partitions(single, topic, 3, 10)
         wait_until(lambda: set(worker.processed) == set(records(3, 0, 20)))
