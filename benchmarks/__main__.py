@@ -100,7 +100,8 @@ def run(
 
     signal.signal(signal.SIGINT, _interrupt)
     try:
-        with contextlib.closing(Session(options)) as session:
+        # Ray prints warnings on standard output, which is reserved for the report.
+        with contextlib.redirect_stdout(sys.stderr), contextlib.closing(Session(options)) as session:
             for number, workload in enumerate(workloads, 1):
                 session.log(f"Workload {number} of {len(workloads)}: {workload.name}")
                 _run_workload(session, workload, results)

@@ -17,6 +17,8 @@ from benchmarks.results import Results
 
 _WIN, _LOSS, _TEXT, _MUTED = "#1f6fb2", "#d9730d", "#1f2328", "#59636e"
 _TIMES = "\N{MULTIPLICATION SIGN}"
+# Horizontal positions are fractions of the image's width.
+_PLOT_LEFT, _PLOT_WIDTH = 0.375, 0.385
 
 
 @dataclass(frozen=True)
@@ -49,7 +51,7 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
     top, bottom = 1.05, 0.4
     height = top + bottom + 0.29 * len(bars)
     canvas = Canvas(figsize=(8, height), dpi=200, facecolor="white")
-    axes = canvas.add_axes((0.385, bottom / height, 0.385, 1 - (top + bottom) / height))
+    axes = canvas.add_axes((_PLOT_LEFT, bottom / height, _PLOT_WIDTH, 1 - (top + bottom) / height))
     axes.set_axis_off()
     axes.set_ylim(len(bars) - 0.5, -0.5)
     axes.axvline(0, color=_TEXT, linewidth=0.8)
@@ -61,10 +63,10 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
 
     def write(x: float, row: float, text: str, **style: object) -> None:
         """Writes text in a row, at a fraction of the image's width."""
-        position = (x - 0.385) / 0.385
+        position = (x - _PLOT_LEFT) / _PLOT_WIDTH
         axes.text(position, row, text, transform=axes.get_yaxis_transform(), va="center", fontsize=9.5, **style)
 
-    write(0.895, -1.1, "rayqueue", ha="right", color=_TEXT, weight="bold")
+    write(0.875, -1.1, "rayqueue", ha="right", color=_TEXT, weight="bold")
     write(0.985, -1.1, "Kafka", ha="right", color=_TEXT, weight="bold")
     for row, bar in enumerate(bars):
         wins = bar.advantage >= 1
@@ -83,7 +85,7 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
             color=_WIN if wins else _LOSS,
         )
         write(0.02, row, bar.label, color=_TEXT)
-        write(0.895, row, bar.ours, ha="right", color=_MUTED)
+        write(0.875, row, bar.ours, ha="right", color=_MUTED)
         write(0.985, row, bar.theirs, ha="right", color=_MUTED)
 
     environment = results.environment
@@ -100,10 +102,10 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
     machines = environment.get("machines", 1)
     setup = f"one machine with {environment['cores']} cores" if machines == 1 else f"{machines} machines"
     footnote = (
-        f"Median of {environment['rounds']} rounds on {setup}. Lines show the range. Log scale. "
-        "RF is the replication factor."
+        f"Median of {environment['rounds']} rounds on {setup}, with range, log scale. "
+        "RF: replication factor. M/s: million records/s."
     )
-    canvas.text(0.02, 0.13 / height, footnote, fontsize=8.5, color=_MUTED)
+    canvas.text(0.02, 0.13 / height, footnote, fontsize=8, color=_MUTED)
     path.parent.mkdir(parents=True, exist_ok=True)
     canvas.savefig(path)
 

@@ -21,7 +21,7 @@ from benchmarks.systems import kafka_install
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Settings, System
 from benchmarks.systems.kafka_cluster import start_kafka
 from benchmarks.systems.kafka_warm_up import warm_up
-from benchmarks.systems.rayqueue_cluster import start_rayqueue
+from benchmarks.systems.rayqueue_cluster import RayqueueSystem, start_rayqueue
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -30,7 +30,7 @@ Tunings: TypeAlias = Mapping[str, Sequence[Settings]]
 """By system name, the alternative client settings to try."""
 
 # The JVM warm-up in seconds, by number of brokers. Three JVMs on two cores need more than 200 s.
-JVM_WARM_UP_S = {1: 60.0, 3: 210.0}
+JVM_WARM_UP_S = {1: 50.0, 3: 210.0}
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,8 @@ class Session:
         self.options = options
         self.environment: dict[str, Any] = {}
         self._started = time.monotonic()
-        self._systems: dict[int, list[System]] = {}
+        self._rayqueue: RayqueueSystem | None = None
+        self._kafka: System | None = None
         self._workers: dict[tuple[str, int], Worker] = {}
         self._ray_stack = contextlib.ExitStack()
         self._cluster_stack = contextlib.ExitStack()
@@ -116,29 +117,27 @@ class Session:
 
     def systems(self, brokers: int) -> list[System]:
         """Returns rayqueue and, if it is available, a warm Kafka. Each has the given number of brokers."""
-        self.rayqueue(brokers)
-        systems = self._systems[brokers]
-        if len(systems) == 1 and self._kafka_is_available:
+        rayqueue = self.rayqueue(brokers)
+        if self._kafka is None and self._kafka_is_available:
             self.log(f"Starting Kafka with {brokers} broker(s)")
             with contextlib.ExitStack() as stack:
                 kafka = stack.enter_context(start_kafka(self.nodes, brokers, self.options.cache_dir))
-                seconds = self.scaled(JVM_WARM_UP_S[brokers])
-                warm_up(kafka, self.worker(self.nodes[0]), seconds, self.log)
+                warm_up(kafka, self.worker(self.nodes[0]), self.scaled(JVM_WARM_UP_S[brokers]), self.log)
                 self._cluster_stack.push(stack.pop_all())
-            systems.append(kafka)
-        return systems
+            self._kafka = kafka
+        return [rayqueue] if self._kafka is None else [rayqueue, self._kafka]
 
-    def rayqueue(self, brokers: int) -> System:
+    def rayqueue(self, brokers: int) -> RayqueueSystem:
         """Returns rayqueue with the given number of brokers. Clusters of any other size are stopped first."""
-        if brokers not in self._systems:
+        if self._rayqueue is None or self._rayqueue.brokers != brokers:
             self.stop_clusters()
             nodes = self.nodes
             self.log(f"Starting rayqueue with {brokers} broker(s)")
-            self._systems[brokers] = [self._cluster_stack.enter_context(start_rayqueue(nodes, brokers))]
-        return self._systems[brokers][0]
+            self._rayqueue = self._cluster_stack.enter_context(start_rayqueue(nodes, brokers))
+        return self._rayqueue
 
     def stop_clusters(self) -> None:
-        self._systems.clear()
+        self._rayqueue = self._kafka = None
         self._cluster_stack.close()
 
     @functools.cached_property

@@ -49,11 +49,15 @@ class RayqueueClients:
 
 
 class RayqueueSystem(System):
-    """A rayqueue cluster on Ray."""
+    """A rayqueue cluster on Ray.
+
+    Attributes:
+        connection: The keyword arguments with which any rayqueue client connects.
+    """
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient, nodes: list[Node], brokers: int) -> None:
-        self._connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
-        super().__init__(RAYQUEUE, brokers, RayqueueClients(self._connection))
+        self.connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
+        super().__init__(RAYQUEUE, brokers, RayqueueClients(self.connection))
         self._cluster = cluster
         self._admin = admin
         self._nodes = {node.id: node for node in nodes}
@@ -94,7 +98,7 @@ class RayqueueSystem(System):
         return pids
 
     def read_dataset(self, topic: str, end_offset: int | None = None) -> ray.data.Dataset:
-        return rayqueue.read_topic(topic, end_offset=end_offset or "latest", **self._connection)
+        return rayqueue.read_topic(topic, end_offset=end_offset or "latest", **self.connection)
 
     def _partition(self, topic: str) -> Any:
         return self._admin.describe_topic(topic).partitions[0]

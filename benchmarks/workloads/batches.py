@@ -49,7 +49,8 @@ MAX_ROUND_S = 2.0
 
 _KAFKA_SMALL_QUEUE = {"linger.ms": 0, "queue.buffering.max.kbytes": 16 << 10}
 _KAFKA_LARGE_REQUESTS = {"linger.ms": 5, "batch.size": 4 << 20, "queue.buffering.max.kbytes": 64 << 10}
-PRODUCER_TUNINGS: Tunings = {RAYQUEUE: [{}], KAFKA: [_KAFKA_SMALL_QUEUE, _KAFKA_LARGE_REQUESTS]}
+_BOTH_KAFKA_TUNINGS: list[Settings] = [_KAFKA_SMALL_QUEUE, _KAFKA_LARGE_REQUESTS]
+_RF1_TUNINGS: Tunings = {RAYQUEUE: [{}], KAFKA: [_KAFKA_SMALL_QUEUE]}
 _STREAMED = {"mapped.reads": False}
 
 
@@ -94,7 +95,15 @@ def _check_used_sockets(session: Session, network_bytes_before: int, size: int) 
         raise AssertionError(f"Only {sent:,} of {size:,} bytes went over sockets. The rest took a local shortcut.")
 
 
-def _produce_workload(name: str, metric: Metric, brokers: int, megabytes: int, config: Settings) -> Workload:
+def _produce_workload(
+    name: str,
+    metric: Metric,
+    *,
+    brokers: int,
+    megabytes: int,
+    kafka_tunings: list[Settings],
+    config: Settings | None = None,
+) -> Workload:
     def run(session: Session) -> dict[Metric, Figure]:
         rows = _rows(session, megabytes)
 
@@ -110,7 +119,7 @@ def _produce_workload(name: str, metric: Metric, brokers: int, megabytes: int, c
                 _check_rows(system, topic, sent.records)
             return {metric: sent.megabytes_per_second}
 
-        return session.compare(session.systems(brokers), PRODUCER_TUNINGS, measure)
+        return session.compare(session.systems(brokers), {RAYQUEUE: [{}], KAFKA: kafka_tunings}, measure)
 
     return Workload(name, [metric], run)
 
@@ -143,7 +152,7 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
         topics = {system: stack.enter_context(system.topic()) for system in systems}
         for system, topic in topics.items():
             worker = session.worker(system.leader_node(topic))
-            with worker.prepare(_producer, system.clients, topic, PRODUCER_TUNINGS[system.name][0]) as produce:
+            with worker.prepare(_producer, system.clients, topic, _RF1_TUNINGS[system.name][0]) as produce:
                 session.prepare_page_cache(rows * VALUE_SIZE)
                 produce(rows)
         session.prepare_page_cache(0)
@@ -183,11 +192,18 @@ def run_cpu(session: Session) -> dict[Metric, Figure]:
             streamed, mapped = _read_modes(session, system, topic, CONSUMER_TUNINGS[system.name][0], read)
         return {CPU_MAPPED: (write + mapped) / gigabytes, CPU_STREAMED: (write + streamed) / gigabytes}
 
-    return session.compare(session.systems(brokers=1), PRODUCER_TUNINGS, measure)
+    return session.compare(session.systems(brokers=1), _RF1_TUNINGS, measure)
 
 
-PRODUCE_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=800, config={})
-PRODUCE_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=300, config={})
-PRODUCE_FSYNC = _produce_workload("batches-in-fsync", IN_FSYNC, brokers=1, megabytes=300, config={"flush.messages": 1})
+PRODUCE_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=700, kafka_tunings=_BOTH_KAFKA_TUNINGS)
+PRODUCE_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=250, kafka_tunings=_BOTH_KAFKA_TUNINGS)
+PRODUCE_FSYNC = _produce_workload(
+    "batches-in-fsync",
+    IN_FSYNC,
+    brokers=1,
+    megabytes=300,
+    kafka_tunings=[_KAFKA_LARGE_REQUESTS],
+    config={"flush.messages": 1},
+)
 CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_MAPPED], run_consume)
 CPU = Workload("cpu", [CPU_MAPPED, CPU_STREAMED], run_cpu)

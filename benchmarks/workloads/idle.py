@@ -1,6 +1,6 @@
 """The cost of a newly started rayqueue cluster with one broker and no traffic, and of each idle partition replica.
 
-The figures cover all of rayqueue's actors, including the coordinator. They do not include Ray's daemons.
+The figures cover all of rayqueue's actors, including both coordinators. They do not include Ray's daemons.
 """
 
 from __future__ import annotations
@@ -8,15 +8,18 @@ from __future__ import annotations
 import itertools
 import time
 
+import rayqueue
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
-from benchmarks.systems.base import Processes
+from benchmarks.systems.base import Processes, wait_until
+from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
 
 MEMORY = Metric("idle_memory", "Idle broker, memory (PSS)", "MB", target=330)
 CPU = Metric("idle_cpu", "Idle broker, CPU", "% of a core", target=4)
-THREADS = Metric("idle_threads", "Idle broker, threads", "threads", target=287)  # Fewer than the 288 of version 0.1.
+# The target for threads is "fewer than in 0.1". The number depends on the machine, so compare it with `--baseline`.
+THREADS = Metric("idle_threads", "Idle broker, threads", "threads")
 REPLICA_MEMORY = Metric("idle_replica_memory", "Idle partition replica, memory (USS)", "KiB", target=16)
 
 WINDOW_S = 2.0
@@ -31,11 +34,19 @@ def _cpu_seconds(processes: Processes) -> float:
     return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
 
 
+def _start_group_coordinator(system: RayqueueSystem, topic: str) -> None:
+    """Joins and leaves a consumer group, because the group coordinator starts on first use."""
+    with rayqueue.Consumer(topic, group_id="idle", **system.connection) as consumer:
+        wait_until(lambda: consumer.poll(0.1) is None and bool(consumer.assignment()), "the consumer to join its group")
+
+
 def run(session: Session) -> dict[Metric, Figure]:
     session.stop_clusters()
     system = session.rayqueue(brokers=1)
-    with system.topic():  # Creating a topic waits until all processes are running.
-        processes = system.processes()
+    with system.topic() as topic:
+        _start_group_coordinator(system, topic)
+        system.wait_until_in_sync(topic)
+    processes = system.processes()
 
     def measure_broker() -> dict[Metric, float]:
         cpu_before, started = _cpu_seconds(processes), time.monotonic()

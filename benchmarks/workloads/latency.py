@@ -17,7 +17,7 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.perf.latency import percentiles_ms, receive_latencies, send_at_rate
 from rayqueue.perf.throughput import Transfer
 
-MEASURED_S = 2.0
+MEASURED_S = 1.5
 LEAD_IN_S = 0.2  # The records at the start of a round are not measured.
 
 
@@ -113,7 +113,7 @@ FSYNC = _workload(
     brokers=1,
     rate=1000,
     topic_config={"flush.messages": 1},
-    lingers_ms={RAYQUEUE: (0,), KAFKA: (0, 1)},
+    lingers_ms={RAYQUEUE: (0,), KAFKA: (0,)},
     p50_target=None,
     p99_target=None,
     in_chart=False,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable
+from typing import Any
 
 from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -17,8 +18,8 @@ import rayqueue
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import RAYQUEUE
-from benchmarks.systems.rayqueue_cluster import RayqueueClients
 from benchmarks.workloads.base import VALUE_SIZE, Workload
+from rayqueue.perf.clients import RayqueueReader
 from rayqueue.perf.payload import random_values
 
 ITEM_RATE = Metric("awaited_items", "Awaited items", "items/s", higher_is_better=True, target_ratio=6)
@@ -41,12 +42,12 @@ def _items_per_second(round_trip: Callable[[bytes], bytes | None], seconds: floa
     return count / (time.perf_counter() - started)
 
 
-def _through_topic(clients: RayqueueClients, topic: str, seconds: float) -> float:
+def _through_topic(connection: dict[str, Any], topic: str, seconds: float) -> float:
     def round_trip(item: bytes) -> bytes | None:
         producer.produce(topic, item).result(_TIMEOUT_S)
         return reader.read(_TIMEOUT_S)
 
-    with rayqueue.Producer(clients.connection) as producer, clients.reader(topic, {}) as reader:
+    with rayqueue.Producer(**connection) as producer, RayqueueReader(topic, connection) as reader:
         return _items_per_second(round_trip, seconds)
 
 
@@ -69,7 +70,7 @@ def run(session: Session) -> dict[Metric, Figure]:
 
         def through_topic() -> float:
             session.prepare_page_cache(10_000_000)
-            return worker.run(_through_topic, system.clients, topic, seconds)
+            return worker.run(_through_topic, system.connection, topic, seconds)
 
         try:
             rates = session.alternate(

@@ -44,7 +44,6 @@ PRODUCER_TUNINGS: Tunings = {
             "batch.num.messages": 100_000,
             "queue.buffering.max.messages": 500_000,
         },
-        {"linger.ms": 5},
     ],
 }
 # By default, librdkafka fetches 1 MiB per partition and pauses for a second whenever its queue is full. The short
