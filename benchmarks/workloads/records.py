@@ -36,7 +36,7 @@ CONSUMED_RECORDS = 2_000_000
 MAX_ROUND_S = 2.0
 
 PRODUCER_TUNINGS: Tunings = {
-    RAYQUEUE: [{"linger.ms": 5, "batch.size": 1 << 20}],
+    RAYQUEUE: [{"linger.ms": 20, "batch.size": 2 << 20}],
     KAFKA: [
         {
             "linger.ms": 50,
