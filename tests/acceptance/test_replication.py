@@ -178,7 +178,8 @@ def test_power_loss_on_the_leader_loses_no_acknowledged_record(env: Env):
     assert env.read_numbers(topic) == list(range(11))
 
 
-def test_longest_log_leads_after_a_power_loss_on_all_brokers(env: Env):
+@pytest.mark.parametrize("longest_starts_first", [True, False])
+def test_longest_log_leads_after_a_power_loss_on_all_brokers(env: Env, longest_starts_first):
     topic = env.topic()
     env.fill_batches(topic, 10)
     first, longest, third = env.partition(topic).replicas
@@ -186,7 +187,7 @@ def test_longest_log_leads_after_a_power_loss_on_all_brokers(env: Env):
     for broker, lost_records in ((first, 4), (longest, 1), (third, 2)):
         env.cluster.power_off(broker, lost_records)
     env.cluster.start_coordinator(0)
-    for broker in (first, third, longest):
+    for broker in (longest, first, third) if longest_starts_first else (first, third, longest):
         env.cluster.start_replica(broker)
     assert env.producer().produce(topic, b"9").result(TIMEOUT).offset == 9
     env.wait_for_isr(topic)
