@@ -274,7 +274,7 @@ def test_stream_continues_after_a_group_coordinator_outage(single: Env, group, s
         caplog.clear()
         worker.proceed.set()
         # The stream logs a warning when its commit fails or its session expires.
-        wait_until(lambda: any(record.name == "rayqueue.consumer" for record in caplog.records))
+        wait_until(lambda: any(record.name == "rayqueue.stream" for record in caplog.records))
         single.cluster.start_group_coordinator(0)
         fill_partitions(single, topic, 3, 10)
         wait_until(lambda: set(worker.processed) == set(records(3, 0, 20)))
