@@ -219,7 +219,7 @@ class World:
                     assert row not in order
                 elif row in self.failed:
                     assert isinstance(self.failed[row], DeliveryTimeout)
-                    assert row not in order or "not known" in str(self.failed[row])
+                    assert row not in order or "may or may not" in str(self.failed[row])
 
 
 @pytest.mark.parametrize("block", range(4))
