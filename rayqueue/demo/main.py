@@ -72,7 +72,7 @@ class Pipeline:
         self._results: dict[str, Any] = {}  # The ObjectRef of each service that was started and not killed.
 
         console.print("Starting the services...")
-        actor_class: Any = ray.remote(num_cpus=0, max_concurrency=2)(services.Service)
+        actor_class: Any = ray.remote(services.Service).options(num_cpus=0, max_concurrency=2)
         names = ["weather", "delays", "wind", "visibility", *WORKERS, ADDED_WORKER]
         self._actors = {name: actor_class.remote() for name in names}
         self._pids = {name: ray.get(actor.pid.remote(), timeout=TIMEOUT_S) for name, actor in self._actors.items()}
