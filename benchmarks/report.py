@@ -52,7 +52,7 @@ def describe_run(results: Results) -> str:
     sentences = [
         f"Measured on {'one machine' if machines == 1 else f'{machines} machines, driven from one'}",
         f"with {environment['cores']} cores ({environment['cpu']}), {environment['memory_gib']} GiB of memory",
-        f"and {environment['os']}, in {environment['rounds']} round(s).",
+        f"and {environment['os']}, in {environment['rounds']} round{'s' * (environment['rounds'] != 1)}.",
         f"Versions: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
     ]
     if "kafka" not in environment:
