@@ -133,7 +133,7 @@ def consume(
     if output_file in (Path("-"), Path("/dev/stdout")):
         output_file = None
     output_format = _choose_format(output_format, as_json, output_file, formatter)
-    mode = _choose_file_mode(output_file, output_format, force, append)
+    mode = _choose_file_mode(output_file, output_format, force, append, commits=group is not None)
     if group is not None and partitions:
         raise click.UsageError("--partition cannot be used with --group, because the group assigns the partitions.")
     if group is not None and position.kind not in ("start", "end"):
@@ -169,7 +169,9 @@ def consume(
             writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
         else:
             formatter = format_json if output_format == "json" else formatter or compile_format(r"%v\n")
-            writer = LineWriter(output_file, mode, formatter, lambda topic: client.topic(topic).key_column)
+            writer = LineWriter(
+                output_file, mode, formatter, lambda topic: client.topic(topic).key_column, group is not None
+            )
 
         if available == 0 and not exit_at_end and count != 0 and sys.stderr.isatty():
             output.info("Waiting for records. Press Ctrl-C to exit.")
@@ -193,7 +195,7 @@ def _choose_format(requested: str | None, as_json: bool, path: Path | None, form
     return chosen
 
 
-def _choose_file_mode(path: Path | None, output_format: str, force: bool, append: bool) -> str:
+def _choose_file_mode(path: Path | None, output_format: str, force: bool, append: bool, commits: bool) -> str:
     """Return the mode in which to open the output file."""
     if force and append:
         raise click.UsageError("--force cannot be used with --append.")
@@ -203,8 +205,13 @@ def _choose_file_mode(path: Path | None, output_format: str, force: bool, append
         raise click.UsageError("Cannot append to a Parquet file. Write a new file instead.")
     if append or path is None or _is_stream(path):
         return "ab"
+    alternative = "" if output_format == "parquet" else ", or pass --append to add to it"
+    if commits and path.exists() and path.stat().st_size:
+        raise click.UsageError(
+            f"{path} may contain records that the group has committed and will not read again. "
+            f"Choose a new file name{alternative}."
+        )
     if path.exists() and not force:
-        alternative = "" if output_format == "parquet" else ", or --append to add to it"
         raise click.UsageError(f"{path} already exists. Pass --force to overwrite it{alternative}.")
     if not path.parent.is_dir():
         raise click.UsageError(f"The directory {path.parent} does not exist.")
@@ -214,6 +221,14 @@ def _choose_file_mode(path: Path | None, output_format: str, force: bool, append
 def _is_stream(path: Path) -> bool:
     """Return whether the path is a device or a named pipe, which has no contents to overwrite."""
     return path.exists() and not path.is_file()
+
+
+def _fsync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _table_schema(client: ClusterClient, topic: str) -> pa.Schema:
@@ -300,7 +315,7 @@ def _copy(
             writer.close()
     except (KeyboardInterrupt, SystemExit):
         with Uninterrupted():
-            writer.close()
+            writer.close(interrupted=True)
         if next_offsets and (owned := {tp: next_offsets[tp] for tp in consumer.assignment() if tp in next_offsets}):
             consumer.commit(offsets=owned)
         raise
@@ -320,7 +335,9 @@ def _next_offsets(table: pa.Table) -> dict[TopicPartition, int]:
 class LineWriter:
     """Writes formatted records to a file or to standard output."""
 
-    def __init__(self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str]) -> None:
+    def __init__(
+        self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str], sync: bool
+    ) -> None:
         """Open the output.
 
         Args:
@@ -328,7 +345,9 @@ class LineWriter:
             mode: The mode in which to open the file.
             formatter: Formats one record.
             key_column: Returns the key column of a typed topic.
+            sync: Whether to fsync a regular file after each write, because its records are committed afterwards.
         """
+        self._sync = sync and path is not None and not _is_stream(path)
         self._formatter = formatter
         self._key_column = key_column
         if path is not None and mode == "ab":
@@ -365,9 +384,11 @@ class LineWriter:
             if done and os.fstat(descriptor).st_size == size + done:
                 os.ftruncate(descriptor, size)
             raise
+        if self._sync:
+            os.fsync(descriptor)
 
-    def close(self) -> None:
-        """Close the file."""
+    def close(self, interrupted: bool = False) -> None:
+        """Close the file. An interrupted export needs no special handling, because every line is complete."""
         if self._file is not None:
             self._file.close()
 
@@ -407,8 +428,8 @@ class ParquetWriter:
             raise SchemaMismatch("The topics have different columns. Write a separate Parquet file for each topic.")
         self._writer.write_table(table)
 
-    def close(self) -> None:
-        """Complete the file and move it to its final name."""
+    def close(self, interrupted: bool = False) -> None:
+        """Complete the file and move it to its final name. An interrupted export does not replace earlier data."""
         if self._closed:
             return
         if self._writer is None:
@@ -417,7 +438,12 @@ class ParquetWriter:
         if self._path is not None and self._temporary is not None:
             if self._path.exists() and not self._overwrite:
                 raise RayQueueError(f"Another process has created {self._path}. The file was not overwritten.")
-            self._temporary.replace(self._path)
+            _fsync(self._temporary)
+            if interrupted and self._path.exists() and self._path.stat().st_size:
+                output.info(f"{self._path} was not replaced. The records read so far are in {self._temporary}.")
+            else:
+                self._temporary.replace(self._path)
+            _fsync(self._path.parent)
         self._closed = True
 
     def abort(self) -> None:

@@ -240,3 +240,24 @@ def test_closed_pipe_is_not_an_error(cli, topic):
     with cli.process("topic", "consume", topic) as process:
         process.stdout.close()
         assert (process.wait(TIMEOUT), process.stderr.read()) == (0, "")
+
+
+@pytest.mark.parametrize("name", ["out.txt", "out.parquet"])
+def test_group_does_not_overwrite_records_that_it_has_committed(cli, topic, tmp_path, name):
+    path = tmp_path / name
+    command = ("topic", "consume", topic, "-g", f"export-{topic}", "-e", "--output-file", path)
+    cli(*command)
+    exported = path.read_bytes()
+    cli(*command, "--force", status=USAGE_ERROR)
+    assert exported and path.read_bytes() == exported
+
+
+def test_interrupted_parquet_export_keeps_the_earlier_file(cli, topic, tmp_path):
+    path = tmp_path / "out.parquet"
+    path.write_text("earlier")
+    with cli.process("topic", "consume", topic, "--output-file", path, "--force") as process:
+        partial = wait_until(lambda: next(tmp_path.glob("*.partial"), None))
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 128 + signal.SIGINT
+    assert path.read_text() == "earlier"
+    pq.read_metadata(partial)  # Raises an error if the file is incomplete.

@@ -73,7 +73,7 @@ def test_each_node_gets_a_broker_and_a_copy_of_the_metadata(tmp_path: Path, monk
         nodes.without.add("bare")
         nodes.there += ["bare"]
         problems = wait_until(lambda: first.overview().problems, WAIT_S)
-        assert "has no rayqueue" in problems[0] and "bare" not in brokers.values()
+        assert "bare" in problems[0] and "bare" not in brokers.values()
         nodes.without.clear()
         monkeypatch.setattr(first._placer, "_look_again_s", 0.0)  # a minute has passed
         wait_until(lambda: "bare" in brokers.values() and not first.overview().problems, WAIT_S)

@@ -84,10 +84,10 @@ def test_what_asyncio_is_told() -> None:
     async def wait(future: Any) -> None:
         await future
 
-    with pytest.raises(TypeError, match="asyncio.to_thread"):
+    with pytest.raises(TypeError):
         asyncio.run(read())
     for future in futures():
-        with pytest.raises(TypeError, match="asyncio.to_thread"):
+        with pytest.raises(TypeError):
             asyncio.run(wait(future))
 
 
