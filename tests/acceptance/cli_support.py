@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import os
 import signal
@@ -28,9 +27,7 @@ class Cli:
 
     def __call__(self, *arguments: Any, input: str | bytes | None = None, status: int = 0) -> Result:
         """Runs a command in this process and checks its exit status."""
-        # click 8.1 merges standard error into standard output by default.
-        options = {"mix_stderr": False} if "mix_stderr" in inspect.signature(CliRunner).parameters else {}
-        result = CliRunner(**options).invoke(
+        result = CliRunner().invoke(
             cli, list(map(str, arguments)), input=input, env=self.environment, catch_exceptions=False
         )
         assert result.exit_code == status, result.stdout + result.stderr

@@ -21,6 +21,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 CONFIG = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
 ROLES = ["replica", "broker", "coordinator"]
 
+needs_pidfd = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="Killing a hung process requires os.pidfd_open.")
+
 
 @pytest.fixture(scope="module")
 def cluster(ray_connection):
@@ -78,6 +80,7 @@ def test_killing_all_processes_at_once_loses_nothing(env: Env, cluster):
         wait_until_healthy(cluster, without=processes)
 
 
+@needs_pidfd
 def test_hung_leader_is_replaced(env: Env, cluster):
     topic = env.topic()
     victim = process_serving(env, topic, "replica")

@@ -20,7 +20,7 @@ from rayqueue.errors import BrokerNotAvailable, RequestTimeout
 from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import InProcessCluster
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets, and processes known by their start")
+pytestmark = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="Killing a hung process requires os.pidfd_open.")
 
 WAIT_S = 20.0
 STOPPED_AFTER = 3

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -40,6 +41,8 @@ server = DataServer("127.0.0.1", 0, identity=Identity(PROTOCOL_VERSION, "c", "re
 print(server.port, flush=True)
 sys.stdin.read()
 """
+
+needs_pidfd = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="Killing a hung process requires os.pidfd_open.")
 
 
 class Process:
@@ -91,6 +94,7 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_watch, "LOOK_S", 0.1)
 
 
+@needs_pidfd
 def test_a_stopped_process_is_ended_and_its_successor_started(
     tmp_path: Path, processes: Callable[..., Process]
 ) -> None:
@@ -105,6 +109,7 @@ def test_a_stopped_process_is_ended_and_its_successor_started(
     watched.stop()
 
 
+@needs_pidfd
 def test_one_that_was_stopped_before_the_broker_came_is_ended_too(
     tmp_path: Path, processes: Callable[..., Process]
 ) -> None:
@@ -116,6 +121,7 @@ def test_one_that_was_stopped_before_the_broker_came_is_ended_too(
     watched.stop()
 
 
+@needs_pidfd
 def test_one_that_runs_and_does_not_answer_is_given_longer(
     tmp_path: Path, processes: Callable[..., Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +136,7 @@ def test_one_that_runs_and_does_not_answer_is_given_longer(
     watched.stop()
 
 
+@needs_pidfd
 def test_a_successor_does_not_inherit_what_its_predecessor_missed(
     tmp_path: Path, processes: Callable[..., Process]
 ) -> None:
@@ -180,6 +187,7 @@ def test_a_process_never_ends_itself(tmp_path: Path) -> None:
     lock.release()
 
 
+@needs_pidfd
 def test_a_process_is_known_by_its_start(tmp_path: Path, processes: Callable[..., Process]) -> None:
     lock = tmp_path / "lock"
     assert holder_of(lock) is None, "there is no file"
@@ -201,6 +209,7 @@ def test_a_process_is_known_by_its_start(tmp_path: Path, processes: Callable[...
 
 
 @pytest.mark.parametrize("registered", [None, GroupActorRecord(0, "its predecessor", HOST, 1)])
+@needs_pidfd
 def test_one_that_is_stopped_before_it_has_registered_is_ended(
     tmp_path: Path, processes: Callable[..., Process], registered: GroupActorRecord | None
 ) -> None:
