@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import importlib.metadata
 import os
 import re
 import signal
@@ -22,6 +23,10 @@ from tests.local_ray import local_ray
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
+
+# Ray 2.60 requires a token for the local instance that the tests share, but its clients do not send one by default.
+if importlib.metadata.version("ray").startswith("2.60."):
+    os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
 
