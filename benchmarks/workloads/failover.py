@@ -3,7 +3,7 @@
 A producer sends one record at a time while one of two faults occurs:
 
 * The leader's process is killed with SIGKILL.
-* All processes of the leader's broker are frozen with SIGSTOP. This stands in for a black-holed node: connections stay
+* All processes of the leader's broker are frozen with SIGSTOP. This simulates a black-holed node: connections stay
   open and requests get no response. Unlike on a black-holed node, the kernel still acknowledges TCP segments, and
   rayqueue's coordinator keeps running.
 

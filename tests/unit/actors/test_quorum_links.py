@@ -46,7 +46,7 @@ def test_a_process_that_has_no_thread_left_for_a_while_is_heard_again(monkeypatc
             links.send(TransferRequest(ME, PEER, 2))  # what was said while there was no connection is lost
             return not heard.empty()
 
-        wait_until(again, WAIT_S, "that it is heard")
+        wait_until(again, WAIT_S, "the message to arrive")
     finally:
         links.stop()
         server.shutdown()
