@@ -17,6 +17,7 @@ from pathlib import Path
 
 from rayqueue.actors.driver import die
 from rayqueue.actors.groups.finding import find_group_coordinator
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, typed
 from rayqueue.actors.metadata.registration import Registration
 from rayqueue.actors.metadata.service import answer_metadata
 from rayqueue.actors.options import BrokerOptions, ProcessReport
@@ -29,19 +30,22 @@ from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.process_watch import ProcessWatch
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.actors.producer_ids import ProducerIds
-from rayqueue.actors.servers.calls import typed
-from rayqueue.actors.servers.flight import FlightServer
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.records import GroupActorRecord, Record, ReplicaActorRecord, TopicRecord
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.views import describe_cluster
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
-from rayqueue.protocol.messages.groups import FindGroupCoordinator, GroupCoordinatorAddress
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Empty, Identity
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse
-from rayqueue.protocol.messages.partitions import ControlledShutdownRequest, ControlledShutdownResponse
-from rayqueue.protocol.messages.processes import RegisterBroker
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicsResponse
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
+    ControlledShutdownRequest,
+    ControlledShutdownResponse,
+    CreateTopicsRequest,
+    MetadataRequest,
+    MetadataResponse,
+    RegisterBroker,
+    TopicsResponse,
+)
+from rayqueue.protocol.groups import FindGroupCoordinator, GroupCoordinatorAddress
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +121,7 @@ class Broker:
         self._coordinator_watch = HangWatch(lambda: data_dir.glob("coordinator-*/lock"), COORDINATOR_STOPPED_AFTER)
         self._alive: AliveServer | None = None
         self._current = threading.Event()  # our image of the cluster is at least as new as our registration
-        self._server: FlightServer | None = None
+        self._server: DataServer | None = None
         self._producer_ids = ProducerIds(self._registration.coordinator, options.broker_id)
         self._looker = threading.Thread(target=self._look, name="broker", daemon=True)
         self._registration.start(self.progress, self._listen_somewhere, self._serve)
@@ -204,10 +208,10 @@ class Broker:
             )
         return identity
 
-    def _listen(self, port: int) -> FlightServer:
+    def _listen(self, port: int) -> DataServer:
         options = self.options
         me = Identity(PROTOCOL_VERSION, options.cluster_id, "broker", options.broker_id, self.incarnation, os.getpid())
-        return FlightServer(
+        return DataServer(
             options.listen_host,
             port,
             token=options.token,

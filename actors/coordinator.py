@@ -23,14 +23,13 @@ from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_q
 from rayqueue.actors.coordination.registration import CoordinatorRegistration
 from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.actors.driver import Driver
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, typed
 from rayqueue.actors.metadata.service import answer_metadata
 from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, ProcessReport
 from rayqueue.actors.processes.directory_files import kept_token
 from rayqueue.actors.processes.ports import bind_server, until_it_listens
 from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
-from rayqueue.actors.servers.calls import typed
-from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.coordination.commands.table import COMMANDS
 from rayqueue.coordination.image import MetadataImage
 from rayqueue.coordination.machine import COMMAND_BYTES_MAX, MAX_WAIT_MS, CoordinatorMachine, FormatCluster
@@ -39,9 +38,7 @@ from rayqueue.coordination.quorum.messages import Voter
 from rayqueue.coordination.quorum.status import QuorumStatus
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout, StorageError
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.processes import RegisterCoordinator
+from rayqueue.protocol.controller import MetadataRequest, RegisterCoordinator
 from rayqueue.storage.files import FileSystem, OsFiles
 
 log = logging.getLogger(__name__)

@@ -23,27 +23,24 @@ from rayqueue.actors.groups.group_stream import GroupStream, Heartbeat, StreamEn
 from rayqueue.actors.groups.log import Answered, ShardLog
 from rayqueue.actors.groups.places import Place, Places, PlacesFollower
 from rayqueue.actors.groups.shards import NO_GROUPS, Ask, Shards, replay_all
+from rayqueue.actors.legacy import PROTOCOL_VERSION, Action, DataServer, Identity, ServerExchange, typed
 from rayqueue.actors.metadata.registration import Registration
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.actors.processes.directory_lock import DirectoryLock, groups_lock
 from rayqueue.actors.processes.ports import bind_server
 from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
-from rayqueue.actors.servers.calls import Action, typed
-from rayqueue.actors.servers.data_server import DataServer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.records import Record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, RequestTimeout
 from rayqueue.groups.commands import OF_A_GROUP
 from rayqueue.groups.config import GroupConfig
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.controller import RegisterGroupActor
+from rayqueue.protocol.groups import (
     ListGroupsRequest,
     ListGroupsResponse,
 )
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
-from rayqueue.protocol.messages.processes import RegisterGroupActor
 
 log = logging.getLogger(__name__)
 

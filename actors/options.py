@@ -13,7 +13,7 @@ from rayqueue.coordination.cluster_rules import (
 )
 from rayqueue.coordination.quorum.status import QuorumStatus
 from rayqueue.coordination.records import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
-from rayqueue.protocol.messages.metadata import MetadataResponse
+from rayqueue.protocol.controller import MetadataResponse
 
 LOOPBACK = frozenset({"127.0.0.1", "localhost", "::1"})
 ANY_ADDRESS = frozenset({"0.0.0.0", "::"})

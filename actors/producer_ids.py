@@ -5,8 +5,7 @@ from __future__ import annotations
 import threading
 
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
-from rayqueue.protocol.messages.processes import AllocateProducerIds, ProducerIdBlock
-from rayqueue.protocol.messages.produce import InitProducerIdResponse
+from rayqueue.protocol.controller import AllocateProducerIds, InitProducerIdResponse, ProducerIdBlock
 
 TIMEOUT_S = 10.0
 

@@ -45,16 +45,25 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.logs import LogDescription
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse, TopicInfo
-from rayqueue.protocol.messages.partitions import ElectLeadersResponse, ReassignPartitionsResponse
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.controller import (
+    ALTER_CONFIG,
+    CREATE_PARTITIONS,
+    CREATE_TOPICS,
+    DELETE_TOPICS,
+    ELECT_LEADERS,
+    METADATA,
+    REASSIGN_PARTITIONS,
     AlterConfigRequest,
     CreatePartitionsRequest,
     CreateTopicsRequest,
     DeleteTopicsRequest,
+    MetadataRequest,
+    MetadataResponse,
+    TopicInfo,
     TopicsResponse,
 )
+from rayqueue.protocol.replica import LogDescription
 from rayqueue.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -183,7 +192,7 @@ class AdminClient(AdminGroups):
         if doubled:
             raise TopicAlreadyExists(f"Topic {doubled[0]!r} is listed twice. Remove one of the entries.")
         if specs:
-            self._change("create_topics", CreateTopicsRequest(specs, CHANGE_TIMEOUT_MS))
+            self._change(CREATE_TOPICS, CreateTopicsRequest(specs, CHANGE_TIMEOUT_MS))
 
     def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records.
@@ -197,7 +206,7 @@ class AdminClient(AdminGroups):
             hint = f"Did you mean {near[0]!r}?" if near else "Run `rayqueue topic list` to see all topics."
             raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
         with contextlib.suppress(UnknownTopicOrPartition):  # a first try has deleted it, and its answer was lost
-            self._change("delete_topics", DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
+            self._change(DELETE_TOPICS, DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).
@@ -218,7 +227,7 @@ class AdminClient(AdminGroups):
             raise InvalidPartitions(
                 f"Topic {name!r} has {present} partitions. The new total must be greater than that, not {partitions!r}."
             )
-        self._change("create_partitions", CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
+        self._change(CREATE_PARTITIONS, CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
 
     def list_topics(self, internal: bool = False) -> list[str]:
         """Returns the sorted names of all topics. `internal=True` includes topics such as `__consumer_offsets`."""
@@ -289,7 +298,7 @@ class AdminClient(AdminGroups):
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
         changes = config_changes(config, self._topic(name))
-        self._change("alter_config", AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
+        self._change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
 
     # --- records ---------------------------------------------------------------------------------------------------
 
@@ -338,7 +347,7 @@ class AdminClient(AdminGroups):
                 changed.
         """
         election = Election.of(partitions, unclean, self._topic)
-        response = self._ask("elect_leaders", election.request, ElectLeadersResponse)
+        response = self._ask(ELECT_LEADERS, election.request)
         election.check(response)
         return int(response.moved)
 
@@ -364,7 +373,7 @@ class AdminClient(AdminGroups):
             NotEnoughReplicas: None of the remaining replicas is in sync. Other partitions may have been reassigned.
         """
         request = reassign_request(assignment, throttle, self._topic)
-        response = self._ask("reassign_partitions", request, ReassignPartitionsResponse)
+        response = self._ask(REASSIGN_PARTITIONS, request)
         failed = [result for result in response.results if result.error]
         if failed:
             raise first_error(failed, [r.name for r in response.results if not r.error], "reassigned")
@@ -384,21 +393,21 @@ class AdminClient(AdminGroups):
         self._client.refresh([name], self._index)
         return self._client.topic(name)
 
-    def _change(self, action: str, request: Any) -> None:
+    def _change(self, api: Api[Any, TopicsResponse], request: Any) -> None:
         """Asks the coordinator for a change of topics, and waits until the brokers know of it.
 
         Raises:
             RayQueueError: the first topic's error.
         """
-        response = self._ask(action, request, TopicsResponse)
+        response = self._ask(api, request)
         failed = [result for result in response.results if result.error]
         if failed:
             raise first_error(failed, [r.name for r in response.results if not r.error], "created")
 
-    def _ask(self, action: str, request: Any, response_type: type[Any]) -> Any:
+    def _ask(self, api: Api[Any, Any], request: Any) -> Any:
         """Asks the coordinator, and waits until the brokers know of what it did."""
         timeout_s = CHANGE_TIMEOUT_MS / 1000 + CHANGE_MARGIN_S
-        response = self._client.call_coordinator(action, request, response_type, timeout_s=timeout_s)
+        response = self._client.call_coordinator(api, request, timeout_s=timeout_s)
         self._index = max(self._index, response.index)
         self._settle()
         return response
@@ -410,7 +419,7 @@ class AdminClient(AdminGroups):
                 continue
             try:
                 channel = self._client.channel(broker.host, broker.port)
-                channel.call("metadata", MetadataRequest([], self._index), MetadataResponse, SETTLE_TIMEOUT_S)
+                channel.call(METADATA, MetadataRequest([], self._index), SETTLE_TIMEOUT_S)
             except RayQueueError as error:
                 # It is dying or stopped; it learns of the change when it is back, as after any outage.
                 log.info("broker %d has not confirmed metadata index %d: %s", broker.broker_id, self._index, error)

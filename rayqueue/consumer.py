@@ -89,7 +89,7 @@ class Consumer(Commits):
         )
         self._reader = Reader(self._engine, self._assignment)
         self._timeout_s = self._config.request_timeout_ms / 1000
-        # Streams are closed before gRPC is torn down, also when a consumer is simply forgotten.
+        # The connections are closed even if the application never closes the consumer.
         self._finalize = weakref.finalize(self, _end, self._membership, self._engine)
         if names:
             try:

@@ -1,7 +1,8 @@
 """The exceptions that rayqueue raises.
 
-Every exception is a subclass of `RayQueueError`. The names follow Kafka's error codes. Exceptions are sent between
-processes as a class name and a message, so each class can be constructed from one string.
+Every exception is a subclass of `RayQueueError`. The names and numeric codes follow Kafka's, and codes from 1000 on are
+specific to rayqueue. Exceptions are sent between processes as a code and a message, so each class can be constructed
+from one string.
 """
 
 from __future__ import annotations
@@ -13,78 +14,120 @@ class RayQueueError(Exception):
     """The base class of all rayqueue exceptions.
 
     Attributes:
+        code: The numeric error code on the wire.
         retriable: Whether the same call may succeed if you retry it later.
     """
 
+    code: ClassVar[int] = -1
     retriable: ClassVar[bool] = False
 
 
 class ConfigError(RayQueueError, ValueError):
     """A setting or argument is unknown, is invalid, or contradicts another one."""
 
+    code = 40
+
 
 class ClusterNotRunning(RayQueueError):
     """Ray is not running, or it has no rayqueue cluster with the given name."""
+
+    code = 1000
 
 
 class ClusterMismatch(RayQueueError):
     """An address or a data directory belongs to a different cluster, broker or process."""
 
+    code = 104
+
 
 class ProcessReplaced(ClusterMismatch):
     """A newer process has registered in place of this one, which must exit. This error is internal to the cluster."""
+
+    code = 77
 
 
 class AuthenticationError(RayQueueError):
     """The cluster's token is missing or wrong."""
 
+    code = 58
+
 
 class ProtocolError(RayQueueError):
     """The peer uses a different protocol version or sent a malformed message."""
+
+    code = 42
+
+
+class UnsupportedVersion(ProtocolError):
+    """A file, a metadata record or a request has a version that this release does not support. Nothing was changed."""
+
+    code = 35
 
 
 class UnknownTopicOrPartition(RayQueueError):
     """The topic or the partition does not exist."""
 
+    code = 3
+
 
 class TopicAlreadyExists(RayQueueError):
     """A topic with this name already exists."""
+
+    code = 36
 
 
 class InvalidTopic(RayQueueError, ValueError):
     """The topic name is reserved or does not match `[a-zA-Z0-9._-]{1,249}`."""
 
+    code = 17
+
 
 class InvalidPartitions(RayQueueError, ValueError):
     """The number of partitions is below 1, is not an increase, or exceeds `max.partitions`."""
+
+    code = 37
 
 
 class InvalidReplicationFactor(RayQueueError, ValueError):
     """The replication factor is below 1 or above the number of brokers."""
 
+    code = 38
+
 
 class InvalidReplicaAssignment(RayQueueError, ValueError):
     """A broker in a replica list is listed twice, does not exist, or is offline."""
+
+    code = 39
 
 
 class NoReassignmentInProgress(RayQueueError):
     """The partition has no reassignment to cancel."""
 
+    code = 85
+
 
 class RecordTooLarge(RayQueueError, ValueError):
     """A record exceeds the topic's `max.message.bytes`."""
+
+    code = 10
 
 
 class InvalidRecord(RayQueueError, ValueError):
     """The topic does not accept the record. For example, a compacted topic rejects records without a key."""
 
+    code = 87
+
 
 class SchemaMismatch(RayQueueError, ValueError):
     """The data does not match the topic's Arrow schema."""
 
+    code = 1001
+
 
 class SerializationError(RayQueueError, TypeError):
     """A key or value could not be serialized or deserialized."""
+
+    code = 1002
 
 
 class CorruptRecord(RayQueueError):
@@ -94,6 +137,8 @@ class CorruptRecord(RayQueueError):
         offset: The offset at which the partition cannot be read, or `None` if it is unknown.
     """
 
+    code = 2
+
     def __init__(self, *args: object, offset: int | None = None) -> None:
         super().__init__(*args)
         self.offset = offset
@@ -102,83 +147,127 @@ class CorruptRecord(RayQueueError):
 class OffsetOutOfRange(RayQueueError):
     """The offset is before the start or after the end of the log."""
 
+    code = 1
+
 
 class NotEnoughReplicas(RayQueueError):
     """Fewer than `min.insync.replicas` replicas are in sync. Retriable."""
 
+    code = 19
     retriable = True
+
+
+class NotEnoughReplicasAfterAppend(NotEnoughReplicas):
+    """The ISR became too small after the leader had appended the records, which may still be committed. Retriable."""
+
+    code = 20
 
 
 class NotLeaderOrFollower(RayQueueError):
     """The request went to a replica that is not the partition's leader. Retriable."""
 
+    code = 6
     retriable = True
 
 
 class FencedLeaderEpoch(RayQueueError):
     """The request has an older leader epoch than the partition. Retriable."""
 
+    code = 74
+    retriable = True
+
+
+class UnknownLeaderEpoch(RayQueueError):
+    """The request has a leader epoch that the replica has not seen yet. Retriable."""
+
+    code = 75
     retriable = True
 
 
 class UnknownMember(RayQueueError):
     """The consumer is not a member of the group, for example because its session expired."""
 
+    code = 25
+
 
 class StaleMemberEpoch(RayQueueError):
     """The request has an outdated member epoch (KIP-848)."""
+
+    code = 113
 
 
 class FencedInstance(RayQueueError):
     """Another consumer joined the group with the same `group.instance.id` (KIP-345)."""
 
+    code = 82
+
 
 class PartitionNotOwned(RayQueueError):
     """A member committed an offset for a partition that is not assigned to it."""
+
+    code = 1003
 
 
 class UnsupportedAssignor(RayQueueError, ValueError):
     """The requested partition assignor does not exist."""
 
+    code = 112
+
 
 class InvalidGroup(RayQueueError, ValueError):
     """The group id is empty or too long."""
+
+    code = 24
 
 
 class GroupMaxSizeReached(RayQueueError):
     """The group already has `group.max.size` members."""
 
+    code = 81
+
 
 class GroupNotFound(RayQueueError):
     """The group does not exist. A group is created when a consumer joins it or commits an offset."""
+
+    code = 69
 
 
 class GroupNotEmpty(RayQueueError):
     """The operation requires a group without members."""
 
+    code = 68
+
 
 class GroupCoordinatorNotAvailable(RayQueueError):
     """The group currently has no coordinator. Retriable."""
 
+    code = 15
     retriable = True
 
 
 class NotGroupCoordinator(RayQueueError):
     """The request went to a process that is not the group's coordinator. Retriable."""
 
+    code = 16
     retriable = True
 
 
 class OutOfOrderSequence(RayQueueError):
     """A batch's sequence number does not follow that of the producer's previous batch (KIP-98)."""
 
+    code = 45
+
 
 class ProducerFenced(RayQueueError):
     """A producer with the same id and a newer epoch has written to the partition."""
 
+    code = 47
+
 
 class DeliveryTimeout(RayQueueError, TimeoutError):
     """No acknowledgement arrived within `delivery.timeout.ms`. The records may or may not have been written."""
+
+    code = 1004
 
 
 class WriteFailed(RayQueueError):
@@ -188,37 +277,54 @@ class WriteFailed(RayQueueError):
         write_id: The id to pass to `rayqueue.written_by` to find those records.
     """
 
+    code = 1005
+
     write_id: int = -1
 
 
 class RequestTimeout(RayQueueError, TimeoutError):
     """No response arrived in time. Retriable."""
 
+    code = 7
     retriable = True
 
 
 class BufferFull(RayQueueError):
     """The producer's buffer (`buffer.memory`) stayed full for `max.block.ms`. Retriable."""
 
+    code = 1006
     retriable = True
 
 
 class BrokerNotAvailable(RayQueueError):
     """No broker could be reached. Retriable."""
 
+    code = 8
     retriable = True
 
 
 class NotController(BrokerNotAvailable):
     """The request went to a coordinator that is not active, and had no effect. Retriable."""
 
+    code = 41
+
 
 class StorageError(RayQueueError):
     """A disk failed or is full, or another process has locked the data directory."""
 
+    code = 56
+
+
+class CorruptLog(StorageError):
+    """Files of a log are corrupt or missing. Nothing was changed."""
+
+    code = 1008
+
 
 class ArchiveMismatch(RayQueueError, ValueError):
     """The Parquet files belong to a different topic or are inconsistent with each other."""
+
+    code = 1007
 
 
 def _tree(root: type[RayQueueError]) -> dict[str, type[RayQueueError]]:
@@ -229,11 +335,18 @@ def _tree(root: type[RayQueueError]) -> dict[str, type[RayQueueError]]:
 
 
 BY_NAME: dict[str, type[RayQueueError]] = _tree(RayQueueError)
+_BY_CODE = {error_class.code: error_class for error_class in BY_NAME.values()}
 
 
 def __dir__() -> list[str]:
     """Returns only the exception names, to keep tab completion short."""
     return sorted(BY_NAME)
+
+
+def from_code(code: int, message: str) -> RayQueueError:
+    """Rebuilds an exception that a peer sent. An unknown code becomes a plain `RayQueueError`."""
+    error_class = _BY_CODE.get(code)
+    return error_class(message) if error_class else RayQueueError(f"Error {code}: {message}")
 
 
 def from_wire(name: str, message: str) -> RayQueueError:

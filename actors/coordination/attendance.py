@@ -11,10 +11,10 @@ from __future__ import annotations
 import threading
 import time
 
-from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.coordination.sessions import ACTOR_SESSION_MS
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.watch import ActiveCoordinator, AttendRequest
+from rayqueue.protocol.controller import ActiveCoordinator, AttendRequest
 
 # A process that was not heard for so long is forgotten; if it is restarted, it has another incarnation.
 FORGET_S = 60.0

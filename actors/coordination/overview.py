@@ -6,11 +6,11 @@ from typing import Protocol
 
 from rayqueue.actors.names import broker_name, coordinator_name, group_coordinator_name, replica_name
 from rayqueue.actors.options import ClusterOverview, CoordinatorOptions
-from rayqueue.channels.addresses import format_addresses
 from rayqueue.coordination.machine import CoordinatorMachine
 from rayqueue.coordination.quorum.status import QuorumStatus
 from rayqueue.coordination.views import brokers_in_use, describe_cluster
-from rayqueue.protocol.messages.metadata import MetadataRequest
+from rayqueue.net.addresses import format_addresses
+from rayqueue.protocol.controller import MetadataRequest
 
 
 class BrokerPlacer(Protocol):

@@ -13,14 +13,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello, ServerExchange
 from rayqueue.backoff import doubled
-from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.coordination.quorum.events import PeerLost
 from rayqueue.coordination.quorum.messages import AnyMessage, Voter, decode_message, encode
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.backoff import doubled
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import ProcessReplaced, RayQueueError
-from rayqueue.protocol.messages.processes import RegisterCoordinator, Registered
+from rayqueue.protocol.controller import RegisterCoordinator, Registered
 
 log = logging.getLogger(__name__)
 

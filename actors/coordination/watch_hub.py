@@ -12,13 +12,13 @@ import threading
 import time
 from collections.abc import Callable
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.coordination.published_log import PublishedLog
-from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.coordination.events import Applied, Stalled, WatchEnded, WatchStarted
 from rayqueue.coordination.node_events import WatchNews
 from rayqueue.errors import NotController
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.watch import (
+from rayqueue.protocol.controller import (
     BEAT_INTERVAL_MS,
     SESSION_TIMEOUT_MS,
     MetadataBatch,

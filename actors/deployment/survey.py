@@ -23,7 +23,6 @@ from rayqueue.actors.names import (
     replica_name,
 )
 from rayqueue.actors.options import ClusterOverview, ProcessReport
-from rayqueue.channels.addresses import format_address
 from rayqueue.client.admin.cluster_status import (
     ClusterStatus,
     PartitionStatus,
@@ -35,7 +34,8 @@ from rayqueue.client.admin.cluster_status import (
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.quorum_tending import SILENT_MS
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
-from rayqueue.protocol.messages.metadata import PartitionInfo, TopicInfo
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 
 log = logging.getLogger(__name__)
 

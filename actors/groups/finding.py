@@ -9,8 +9,8 @@ from rayqueue.actors.metadata.follower import MetadataFollower
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import GroupCoordinatorNotAvailable
-from rayqueue.protocol.messages.groups import FindGroupCoordinator, GroupCoordinatorAddress
-from rayqueue.protocol.messages.topics import CreateGroupsTopic, TopicsResponse
+from rayqueue.protocol.controller import CreateGroupsTopic, TopicsResponse
+from rayqueue.protocol.groups import FindGroupCoordinator, GroupCoordinatorAddress
 from rayqueue.protocol.murmur2 import partition_of
 
 log = logging.getLogger(__name__)

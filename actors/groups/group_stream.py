@@ -9,10 +9,10 @@ from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 
-from rayqueue.actors.servers.exchange import ServerExchange
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.errors import ProtocolError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.groups import GroupHeartbeat, GroupHeartbeatResponse
+from rayqueue.protocol.groups import GroupHeartbeat, GroupHeartbeatResponse
 
 log = logging.getLogger(__name__)
 

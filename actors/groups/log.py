@@ -27,18 +27,16 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.driver import boot_ms, wall_ms
 from rayqueue.actors.groups.batches import Encoded, Latest, encode_batch
 from rayqueue.actors.groups.places import Place
 from rayqueue.actors.groups.reading import Reading
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello, request_repair
 from rayqueue.backoff import doubled
-from rayqueue.channels.data_channel import DataChannel, Exchange
-from rayqueue.channels.repair import request_repair
 from rayqueue.errors import CorruptRecord, ProtocolError, RayQueueError, from_wire
 from rayqueue.groups.records import Owner, OwnerKey, decode_record, encode_record, owner_record
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
-from rayqueue.protocol.messages.produce import (
+from rayqueue.protocol.replica import (
     GROUP_PRODUCER_BASE,
     ProduceBatch,
     ProduceRequest,

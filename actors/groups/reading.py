@@ -7,12 +7,12 @@ from typing import Protocol
 
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.groups.batches import Latest, read_batches
 from rayqueue.actors.groups.places import Place
-from rayqueue.channels.data_channel import Exchange
+from rayqueue.actors.legacy import Exchange
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, from_wire
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.fetch import FetchPart, FetchPartition, FetchRequest, FetchResponse
+from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchRequest, FetchResponse
 
 CREDIT = 16 << 20  # bytes the log is read ahead by
 

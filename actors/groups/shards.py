@@ -20,7 +20,7 @@ from rayqueue.errors import NotGroupCoordinator, RayQueueError
 from rayqueue.groups import events as ev
 from rayqueue.groups.config import GroupConfig
 from rayqueue.groups.machine import ShardMachine
-from rayqueue.protocol.messages.groups import GroupHeartbeat, GroupHeartbeatResponse
+from rayqueue.protocol.groups import GroupHeartbeat, GroupHeartbeatResponse
 from rayqueue.validation import validate
 
 log = logging.getLogger(__name__)

@@ -6,13 +6,13 @@ import logging
 import threading
 from collections.abc import Callable
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import Exchange
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import OPEN_TIMEOUT_S, open_exchange
 from rayqueue.backoff import doubled
-from rayqueue.channels.data_channel import Exchange
 from rayqueue.errors import RayQueueError, RequestTimeout
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.watch import ActiveCoordinator, AttendRequest, WatchBeat
+from rayqueue.protocol.controller import ActiveCoordinator, AttendRequest, WatchBeat
 
 log = logging.getLogger(__name__)
 

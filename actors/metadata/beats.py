@@ -8,10 +8,10 @@ from __future__ import annotations
 import logging
 import threading
 
-from rayqueue.channels.data_channel import Exchange
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import Exchange
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.watch import WatchBeat
+from rayqueue.protocol.controller import WatchBeat
 
 log = logging.getLogger(__name__)
 

@@ -6,11 +6,10 @@ import threading
 import time
 from typing import TypeVar
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataCall, DataChannel, Exchange, Hello
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
-from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, RequestTimeout
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, DataCall, Hello
 
 T = TypeVar("T")
 

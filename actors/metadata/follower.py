@@ -13,18 +13,18 @@ from typing import TypeVar
 
 import msgspec
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.driver import die
+from rayqueue.actors.legacy import Exchange
 from rayqueue.actors.metadata.attending import Attending
 from rayqueue.actors.metadata.beats import Beats
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import OPEN_TIMEOUT_S, open_exchange
 from rayqueue.backoff import doubled
-from rayqueue.channels.data_channel import Exchange
 from rayqueue.coordination.records import Record, decode_record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import CorruptRecord, RayQueueError, RequestTimeout
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.watch import BEAT_INTERVAL_MS, SESSION_TIMEOUT_MS, MetadataBatch, WatchRequest
+from rayqueue.protocol.controller import BEAT_INTERVAL_MS, SESSION_TIMEOUT_MS, MetadataBatch, WatchRequest
 
 log = logging.getLogger(__name__)
 

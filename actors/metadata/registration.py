@@ -19,7 +19,7 @@ from rayqueue.backoff import doubled
 from rayqueue.coordination.records import Record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import ProcessReplaced, RayQueueError
-from rayqueue.protocol.messages.processes import Registered
+from rayqueue.protocol.controller import Registered
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,13 @@ import logging
 from collections.abc import Callable
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicSpec, TopicsResponse
+from rayqueue.protocol.controller import (
+    CreateTopicsRequest,
+    MetadataRequest,
+    MetadataResponse,
+    TopicSpec,
+    TopicsResponse,
+)
 
 log = logging.getLogger(__name__)
 

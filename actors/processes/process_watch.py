@@ -13,13 +13,13 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataCall, DataChannel, Exchange, Hello
 from rayqueue.actors.processes.lock_holder import holder_of, is_stopped, kill
 from rayqueue.actors.processes.misses import Misses
-from rayqueue.channels.data_channel import DataChannel, Exchange
 from rayqueue.coordination.records import GroupActorRecord, ReplicaActorRecord
 from rayqueue.errors import RayQueueError, RequestTimeout
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, DataCall, Empty, Hello
+from rayqueue.protocol.api import Empty
 
 log = logging.getLogger(__name__)
 

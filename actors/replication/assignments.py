@@ -12,7 +12,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.records import PartitionRecord, ReplicaActorRecord, UncleanReplica
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import awaits_logs
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
 from rayqueue.replication import events as ev
 
 

@@ -18,7 +18,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, COMPRESSION_MASK, NO_PRODUCER
 from rayqueue.protocol.ipc import IpcMessage, inflated_size
-from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
 FEW_TIMES = 64  # up to so many, Python finds the least and the greatest sooner than NumPy is ready to

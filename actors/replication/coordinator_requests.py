@@ -14,15 +14,16 @@ from typing import TYPE_CHECKING
 
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
     AlterPartitionsResponse,
+    LogEnd,
+    ReportLogEnds,
     Resignation,
     ResignRequest,
 )
-from rayqueue.protocol.messages.processes import LogEnd, ReportLogEnds
 from rayqueue.replication import events as ev
 
 if TYPE_CHECKING:

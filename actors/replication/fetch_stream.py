@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.actors.replication.push_stream import FEW_RECORDS, PushStream, Subscription
 from rayqueue.actors.replication.turn_end import Defer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotLeaderOrFollower,
@@ -24,8 +25,7 @@ from rayqueue.errors import (
     StorageError,
     from_wire,
 )
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.fetch import PING, FetchPart, FetchPartition, FetchRequest, FetchResponse
+from rayqueue.protocol.replica import PING, FetchPart, FetchPartition, FetchRequest, FetchResponse
 from rayqueue.storage.reader import LogSlice
 
 if TYPE_CHECKING:

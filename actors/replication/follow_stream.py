@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 import msgspec
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.actors.replication.feed_throttle import FeedThrottle
 from rayqueue.actors.replication.push_stream import FEW_RECORDS, MAX_PARTS, SMALL_BYTES, PushStream, Subscription
 from rayqueue.actors.replication.turn_end import Defer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.follow import FollowHello, FollowPart, FollowPartition, FollowRequest, FollowResponse
+from rayqueue.protocol.replica import FollowHello, FollowPart, FollowPartition, FollowRequest, FollowResponse
 from rayqueue.replication import events as ev
 from rayqueue.storage.compaction.trimming import begun_at
 from rayqueue.storage.reader import LogSlice

@@ -12,10 +12,9 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rayqueue.channels.data_channel import DataChannel
-from rayqueue.channels.repair import REPAIR_TIMEOUT_S
+from rayqueue.actors.legacy import REPAIR_TIMEOUT_S, DataChannel
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RayQueueError, StorageError
-from rayqueue.protocol.messages.logs import CheckedLog, RepairRequest
+from rayqueue.protocol.replica import CheckedLog, RepairRequest
 
 if TYPE_CHECKING:
     from rayqueue.actors.replication.hosted_partition import HostedPartition

@@ -25,8 +25,8 @@ from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
 from rayqueue.protocol.batch_header import BatchHeader
+from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.index_entries import batch_header
-from rayqueue.protocol.messages.metadata import Endpoint
 from rayqueue.replication import events as ev
 from rayqueue.replication.leader_epochs import LeaderEpochs
 from rayqueue.replication.limits import Limits

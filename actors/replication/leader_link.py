@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING
 import msgspec
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello, on_this_host, request_repair
 from rayqueue.actors.replication.leader_file import read_batches, stretch
-from rayqueue.channels.data_channel import DataChannel, Exchange
-from rayqueue.channels.locality import on_this_host
-from rayqueue.channels.repair import request_repair
 from rayqueue.errors import CorruptRecord, RayQueueError
-from rayqueue.protocol import codec, ipc
+from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.batches import matches_crc
+from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.index_entries import unpack_headers
-from rayqueue.protocol.messages.follow import (
+from rayqueue.protocol.replica import (
     ANYWHERE,
     FollowAck,
     FollowHello,
@@ -34,8 +34,6 @@ from rayqueue.protocol.messages.follow import (
     FollowRequest,
     FollowResponse,
 )
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
-from rayqueue.protocol.messages.metadata import Endpoint
 from rayqueue.replication import events as ev
 from rayqueue.replication.producer_state import ProducerStates
 

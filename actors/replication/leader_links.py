@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rayqueue.actors.replication.leader_link import FromLeader, LeaderLink
-from rayqueue.protocol.messages.follow import FollowHello
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FollowHello
 from rayqueue.replication import events as ev
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from rayqueue.errors import (
     StorageError,
 )
 from rayqueue.protocol.batches import decode
-from rayqueue.protocol.messages.logs import (
+from rayqueue.protocol.replica import (
     EARLIEST_TIMESTAMP,
     LATEST_TIMESTAMP,
     DeleteRecordsRequest,

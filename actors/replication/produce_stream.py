@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.actors.replication.turn_end import Defer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import ProtocolError, RayQueueError
-from rayqueue.protocol import codec
 from rayqueue.protocol.crc import crc_of
 from rayqueue.protocol.ipc import IpcMessage, split_message, wire_crc
-from rayqueue.protocol.messages.produce import ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
+from rayqueue.protocol.replica import ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
 from rayqueue.protocol.small_batches import split_small
 
 if TYPE_CHECKING:

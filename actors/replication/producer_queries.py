@@ -8,7 +8,7 @@ from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.actors.replication.partition_queries import Find, answered, from_start, led
 from rayqueue.errors import NotEnoughReplicas
 from rayqueue.protocol.index_entries import Entries
-from rayqueue.protocol.messages.logs import (
+from rayqueue.protocol.replica import (
     DescribeProducersRequest,
     DescribeProducersResponse,
     FindWrittenRequest,

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import pyarrow as pa
 
+from rayqueue.actors.legacy import ServerExchange
 from rayqueue.actors.replication.turn_end import Defer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.errors import ProtocolError
 from rayqueue.storage.reader import LogSlice
 

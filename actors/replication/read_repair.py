@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from rayqueue.channels.data_channel import DataChannel
+from rayqueue.actors.legacy import DataChannel
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, RayQueueError
-from rayqueue.protocol.messages.logs import CheckedLog, ReadBatchRequest
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import CheckedLog, ReadBatchRequest
 from rayqueue.storage.repair import check_copy, damaged_entries
 
 if TYPE_CHECKING:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from rayqueue.actors.legacy import Action, typed
 from rayqueue.actors.replication.partition_queries import delete_records, describe_log, list_offsets, measure
 from rayqueue.actors.replication.partition_table import PartitionTable
 from rayqueue.actors.replication.producer_queries import describe_producers, find_written
 from rayqueue.actors.replication.read_repair import read_batch
-from rayqueue.actors.servers.calls import Action, typed
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.logs import (
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.replica import (
     DeleteRecordsRequest,
     DescribeLogsResponse,
     DescribeProducersRequest,

@@ -18,8 +18,7 @@ from rayqueue.actors.replication.leader_link import AGAIN_MS
 from rayqueue.actors.replication.leader_links import LeaderLinks
 from rayqueue.actors.replication.partition_compaction import Outcome
 from rayqueue.backoff import earlier
-from rayqueue.protocol.messages.follow import FollowHello
-from rayqueue.protocol.messages.produce import ProduceResult
+from rayqueue.protocol.replica import FollowHello, ProduceResult
 from rayqueue.replication import events as ev
 from rayqueue.storage.compaction.plan import Plan
 

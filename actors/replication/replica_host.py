@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from rayqueue.actors.driver import Driver, die, wall_ms
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, ServerExchange, Welcome
 from rayqueue.actors.metadata.registration import Registration
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.actors.processes.directory_lock import DirectoryLock, replica_lock
@@ -34,15 +35,11 @@ from rayqueue.actors.replication.replica_actions import replica_actions
 from rayqueue.actors.replication.replica_hands import CompactionDone, CutDone, Later, ReplicaHands
 from rayqueue.actors.replication.start_mark import StartMark
 from rayqueue.actors.replication.turn_end import TurnEnd
-from rayqueue.actors.servers.data_server import DataServer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.backoff import earlier
 from rayqueue.coordination.records import Record
 from rayqueue.coordination.state import ClusterState
-from rayqueue.protocol.messages.follow import FollowHello
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity, Welcome
-from rayqueue.protocol.messages.processes import RegisterReplicaActor
-from rayqueue.protocol.messages.produce import ProduceResult
+from rayqueue.protocol.controller import RegisterReplicaActor
+from rayqueue.protocol.replica import FollowHello, ProduceResult
 from rayqueue.replication import events as ev
 from rayqueue.replication.limits import Limits
 from rayqueue.storage.files import OsFiles
@@ -127,9 +124,8 @@ class ReplicaHost:
             return None
         self._unclean = self._mark.begin(self.incarnation)
         self._table.was_recovered = self._mark.recovered
-        nonce_path = self._root / f"nonce-{slot}"
-        nonce = secrets.token_hex(32)
-        nonce_path.write_text(nonce)
+        nonce_path, nonce = self._root, secrets.token_hex(16)
+        (self._root / f"nonce-{nonce}").touch()
         welcome = Welcome(
             PROTOCOL_VERSION,
             options.cluster_id,

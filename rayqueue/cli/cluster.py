@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue.channels.addresses import format_address, format_addresses
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, config_option, connection_options, json_option, name_option
 from rayqueue.config.broker import BROKER_SETTINGS, BrokerConfig, default_data_dir
 from rayqueue.config.settings import to_text
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
+from rayqueue.net.addresses import format_address, format_addresses
 
 if TYPE_CHECKING:
     from rayqueue.actors.options import CoordinatorOptions

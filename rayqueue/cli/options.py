@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rayqueue.channels.addresses import format_address, parse_addresses
 from rayqueue.cli import output
 from rayqueue.errors import BrokerNotAvailable
+from rayqueue.net.addresses import format_address, parse_addresses
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient

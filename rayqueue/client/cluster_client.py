@@ -16,14 +16,14 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from rayqueue.backoff import doubled
-from rayqueue.channels.addresses import parse_addresses
-from rayqueue.channels.data_channel import DataChannel
-from rayqueue.channels.flight_channel import Channel, check_fork
 from rayqueue.config import settings
 from rayqueue.config.clients import CommonConfig
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout, UnknownTopicOrPartition
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.net.addresses import parse_addresses
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.controller import METADATA, MetadataRequest, MetadataResponse, PartitionInfo, TopicInfo
 
 T = TypeVar("T")
 
@@ -50,7 +50,6 @@ class ClusterClient:
     def __init__(self, config: CommonConfig) -> None:
         self._config = config
         self._lock = threading.RLock()
-        self._channels: dict[tuple[str, int], Channel] = {}
         servers = config.bootstrap_servers
         self._bootstrap = None if servers == "auto" else parse_addresses(servers)
         self._token = config.token or settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
@@ -88,27 +87,15 @@ class ClusterClient:
                 self._bootstrap = parse_addresses(servers)
             return self._bootstrap
 
-    def channel(self, host: str, port: int) -> Channel:
-        """The connection to a broker, shared by all who ask."""
-        with self._lock:
-            if self._closed:
-                raise RayQueueError("The client is closed. Create a new one.")
-            key = (host, port)
-            if key not in self._channels:
-                connect_s = self._config.socket_connection_setup_timeout_ms / 1000
-                self._channels[key] = Channel(host, port, self._token, connect_s)
-            return self._channels[key]
-
-    def data_channel(self, host: str, port: int) -> DataChannel:
-        """Makes connections to a replica actor or the coordinator."""
+    def channel(self, host: str, port: int) -> BlockingClient:
+        """Returns the object that opens connections to a server."""
         if self._closed:
             raise RayQueueError("The client is closed. Create a new one.")
-        return DataChannel(host, port, self._token, self._config.socket_connection_setup_timeout_ms / 1000)
+        return BlockingClient(host, port, self._token, self._config.socket_connection_setup_timeout_ms / 1000)
 
     def check_process(self) -> None:
-        """Refuses to work in a forked child: neither threads nor gRPC survive a fork."""
+        """Raises an error in a forked child, where the threads of the client do not exist."""
         if self.is_forked:
-            check_fork()
             raise RayQueueError("A client cannot be used after a fork. Create a new one in the child process.")
 
     @property
@@ -117,14 +104,8 @@ class ClusterClient:
         return os.getpid() != self._pid
 
     def close(self) -> None:
-        """Closes all connections. In a forked child nothing is done: gRPC would hang there."""
-        if self.is_forked:
-            return
-        with self._lock:
-            self._closed = True
-            channels, self._channels = list(self._channels.values()), {}
-        for channel in channels:
-            channel.close()
+        """Rejects all further calls."""
+        self._closed = True
 
     @property
     def request_timeout_s(self) -> float:
@@ -161,9 +142,8 @@ class ClusterClient:
 
     def call_broker(
         self,
-        action: str,
+        api: Api[Any, T],
         request: Any,
-        reply: type[T],
         timeout_s: float | None = None,
         check: Callable[[T], None] = lambda answer: None,
     ) -> T:
@@ -174,13 +154,13 @@ class ClusterClient:
         def once(left: float) -> T:
             nonlocal patience_s
             each_s, patience_s = min(left, patience_s), 2 * patience_s
-            answer = self._any_broker(action, request, reply, each_s)
+            answer = self._any_broker(api, request, each_s)
             check(answer)
             return answer
 
         return self.retry(once, timeout_s)
 
-    def _any_broker(self, action: str, request: Any, reply: type[T], each_s: float) -> T:
+    def _any_broker(self, api: Api[Any, T], request: Any, each_s: float) -> T:
         known = [(b.host, b.port) for b in self._latest.brokers if b.alive] if self._latest else []
         addresses = list(dict.fromkeys([*known, *self.bootstrap()]))
         self._random.shuffle(addresses)
@@ -189,7 +169,7 @@ class ClusterClient:
         last: RayQueueError | None = None
         for host, port in addresses:
             try:
-                return self.channel(host, port).call(action, request, reply, each_s)
+                return self.channel(host, port).call(api, request, each_s)
             except BrokerNotAvailable as error:
                 last = error
             except RequestTimeout as error:
@@ -200,13 +180,13 @@ class ClusterClient:
             f"Cannot reach a broker at {tried}. Run `rayqueue status` to check the cluster and its address."
         ) from last
 
-    def call_coordinator(self, action: str, request: Any, reply: type[T], timeout_s: float | None = None) -> T:
+    def call_coordinator(self, api: Api[Any, T], request: Any, timeout_s: float | None = None) -> T:
         """One request to the active coordinator, which any broker names; asked again when it is another one by now."""
 
         def once(left: float) -> T:
             metadata = self.refresh([], timeout_s=left)
             address = metadata.coordinator_host, metadata.coordinator_port
-            return self.data_channel(*address).call(action, request, reply, left)
+            return self.channel(*address).call(api, request, left)
 
         return self.retry(once, timeout_s)
 
@@ -241,7 +221,7 @@ class ClusterClient:
 
         newest = self._newest[1] if topics != [] else -1
         request = MetadataRequest(topics, max(min_index, newest), auto_create)
-        return self.call_broker("metadata", request, MetadataResponse, timeout_s, take)
+        return self.call_broker(METADATA, request, timeout_s, take)
 
     def _learn(self, answer: MetadataResponse, asked: list[str] | None) -> None:
         """Keeps what was told of the topics `asked` for (None: all)."""

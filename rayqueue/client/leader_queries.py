@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from rayqueue.channels.data_channel import DataChannel
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_wire
-from rayqueue.protocol.messages.logs import ListOffsetsRequest, ListOffsetsResponse, OffsetAnswer, OffsetQuery
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetAnswer, OffsetQuery
 
 
 class Answer(Protocol):
@@ -43,7 +43,7 @@ class Question(NamedTuple):
 
 A = TypeVar("A", bound=Answer)
 # Asks one replica actor some questions, within so many seconds; answers in their order.
-Ask = Callable[[DataChannel, Sequence[Question], float], Sequence[A]]
+Ask = Callable[[BlockingClient, Sequence[Question], float], Sequence[A]]
 
 
 def ask_leaders(
@@ -82,7 +82,7 @@ def try_leaders(
             asked = [questions[place]._replace(topic_id=topic_id) for place, topic_id in places]
             left_s = max(0.05, deadline - time.monotonic())
             try:
-                answers = ask(client.data_channel(*address), asked, left_s)
+                answers = ask(client.channel(*address), asked, left_s)
             except RayQueueError as error:
                 outcomes.update((place, error) for place, _ in places)
                 continue
@@ -139,6 +139,6 @@ def query_offsets(
     return ask_leaders(client, [Question(*one) for one in questions], _ask_offsets, timeout_s)
 
 
-def _ask_offsets(channel: DataChannel, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
+def _ask_offsets(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
     queries = [OffsetQuery(one.topic_id, one.partition, one.query) for one in questions]
-    return channel.call("list_offsets", ListOffsetsRequest(queries), ListOffsetsResponse, timeout_s).answers
+    return channel.call(LIST_OFFSETS, ListOffsetsRequest(queries), timeout_s).answers

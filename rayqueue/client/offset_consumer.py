@@ -14,7 +14,7 @@ from rayqueue.client.consumer.engine import Engine
 from rayqueue.client.consumer.inbox import WakeUp
 from rayqueue.consumer import Consumer
 from rayqueue.errors import OffsetOutOfRange, UnknownTopicOrPartition
-from rayqueue.protocol.messages.groups import JOIN_EPOCH
+from rayqueue.protocol.groups import JOIN_EPOCH
 
 log = logging.getLogger("rayqueue.stream")
 

@@ -164,7 +164,7 @@ def text(value: Any) -> str:
 
 
 def token(value: Any) -> str:
-    """Text that gRPC takes for a header.
+    """Parses an access token, which must be printable ASCII.
 
     Raises:
         ConfigError: it is none. Unlike the errors of other settings, this one does not show the value.

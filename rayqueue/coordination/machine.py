@@ -62,8 +62,8 @@ from rayqueue.errors import (
     RecordTooLarge,
     RequestTimeout,
 )
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.metadata import ChangeResponse, MetadataRequest
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
 
 # Longest wait of a metadata request for an index that is not there yet.
 METADATA_WAIT_MS = 2_000

@@ -42,7 +42,7 @@ from rayqueue.coordination.quorum.messages import RECORDS, Entry
 from rayqueue.coordination.quorum_tending import QuorumTending
 from rayqueue.coordination.records import decode_record, encode_record
 from rayqueue.errors import BrokerNotAvailable, NotController
-from rayqueue.protocol.messages.metadata import MetadataRequest
+from rayqueue.protocol.controller import MetadataRequest
 
 _commands: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(list[bytes])
 _encode = msgspec.msgpack.Encoder().encode

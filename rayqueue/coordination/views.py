@@ -5,7 +5,7 @@ from __future__ import annotations
 from rayqueue.coordination.reassignment import removing
 from rayqueue.coordination.records import BrokerRecord, PartitionRecord
 from rayqueue.coordination.state import NO_LEADER, ClusterState, Topic
-from rayqueue.protocol.messages.metadata import (
+from rayqueue.protocol.controller import (
     BrokerInfo,
     Endpoint,
     MetadataRequest,

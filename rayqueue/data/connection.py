@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from rayqueue.channels.addresses import format_addresses
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import AdminConfig
+from rayqueue.net.addresses import format_addresses
 
 Connection = dict[str, Any]  # settings that every client takes
 

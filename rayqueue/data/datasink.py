@@ -22,10 +22,9 @@ from rayqueue.data.write_ids import producers_of, task_producer
 from rayqueue.data.writing import WriteTarget, write_rows
 from rayqueue.data.written import TopicWrite, find_written
 from rayqueue.errors import ConfigError, RayQueueError, WriteFailed
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.logs import LATEST_TIMESTAMP
-from rayqueue.protocol.messages.metadata import TopicInfo
-from rayqueue.protocol.messages.produce import InitProducerIdResponse
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
+from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.schemas import deserialize_schema
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ def write_topic(
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config)
         _check_schema(dataset.schema(fetch_if_missing=False), info, target)
-        write_id = client.call_broker("init_producer_id", Empty(), InitProducerIdResponse).producer_id
+        write_id = client.call_broker(INIT_PRODUCER_ID, Empty()).producer_id
         numbers = [one.partition for one in info.partitions]
         ends = query_offsets(client, [(topic, number, LATEST_TIMESTAMP) for number in numbers])
         sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)

@@ -27,7 +27,7 @@ from rayqueue.data.reading import OnMissing, check_on_missing, check_same_topic,
 from rayqueue.data.splitting import Measured, Part, parts_of, split
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
 
 # They differ from version to version.
 READ_ARGUMENTS = frozenset(inspect.signature(ray.data.read_datasource).parameters) - {"datasource", "read_args"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from rayqueue.data.splitting import Measured
-from rayqueue.protocol.messages.metadata import BrokerInfo, PartitionInfo
+from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 
 ANYWHERE = ""
 

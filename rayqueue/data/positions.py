@@ -14,8 +14,8 @@ from rayqueue.data.connection import Connection, connected
 from rayqueue.data.reading import OnMissing, check_on_missing
 from rayqueue.data.topic_range import Interval, TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition
-from rayqueue.protocol.messages.logs import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
 Position = int | datetime | Literal["earliest", "latest", "committed"]

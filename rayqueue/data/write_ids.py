@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.messages.produce import WRITER_PRODUCER_BASE
+from rayqueue.protocol.replica import WRITER_PRODUCER_BASE
 
 TASK_BITS = 21
 WRITE_BITS = 39

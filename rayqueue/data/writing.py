@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from rayqueue.channels.data_channel import DataChannel
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders
 from rayqueue.client.producer.batches import Destination
@@ -37,13 +36,14 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.logs import (
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import (
+    DESCRIBE_PRODUCERS,
     DescribeProducersRequest,
-    DescribeProducersResponse,
     ProducerAnswer,
     ProducerQuery,
 )
-from rayqueue.protocol.messages.metadata import TopicInfo
 
 log = logging.getLogger("rayqueue.data")
 
@@ -187,10 +187,10 @@ def describe_producer(
     return dict(enumerate(ask_leaders(client, questions, _ask_producers, timeout_s)))
 
 
-def _ask_producers(channel: DataChannel, questions: Sequence[Question], timeout_s: float) -> list[ProducerAnswer]:
+def _ask_producers(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[ProducerAnswer]:
     queries = [ProducerQuery(q.topic_id, q.partition, q.query) for q in questions]
     request = DescribeProducersRequest(queries)
-    return channel.call("describe_producers", request, DescribeProducersResponse, timeout_s).answers
+    return channel.call(DESCRIBE_PRODUCERS, request, timeout_s).answers
 
 
 def _check_topic(target: WriteTarget, info: TopicInfo) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from rayqueue.channels.data_channel import DataChannel
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders
 from rayqueue.data.connection import connected
 from rayqueue.data.topic_range import Interval, TopicRange
 from rayqueue.data.write_ids import producers_of
-from rayqueue.protocol.messages.logs import FindWrittenRequest, FindWrittenResponse, WrittenAnswer, WrittenQuery
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import FIND_WRITTEN, FindWrittenRequest, WrittenAnswer, WrittenQuery
 
 
 class TopicWrite(NamedTuple):
@@ -75,6 +75,6 @@ def find_written(
     return TopicRange(info.name, found, info.topic_id.hex())
 
 
-def _ask_written(channel: DataChannel, questions: Sequence[Question], timeout_s: float) -> list[WrittenAnswer]:
+def _ask_written(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[WrittenAnswer]:
     queries = [WrittenQuery(q.topic_id, q.partition, *q.query) for q in questions]
-    return channel.call("find_written", FindWrittenRequest(queries), FindWrittenResponse, timeout_s).answers
+    return channel.call(FIND_WRITTEN, FindWrittenRequest(queries), timeout_s).answers

@@ -7,7 +7,7 @@ from typing import Any
 from rayqueue.errors import ProtocolError
 from rayqueue.groups import offsets, views
 from rayqueue.groups.result import Result, Surroundings
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     DeleteGroupRequest,
     DescribeGroupRequest,
     ListGroupsRequest,

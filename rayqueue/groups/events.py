@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.groups import GroupHeartbeatResponse
+from rayqueue.protocol.groups import GroupHeartbeatResponse
 
 # --- events ---------------------------------------------------------------------------------------------------------
 

@@ -53,7 +53,7 @@ from rayqueue.groups.state import GroupState, ShardState
 from rayqueue.groups.timers import Timers
 from rayqueue.groups.turn import Turn
 from rayqueue.groups.upkeep import Upkeep
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,

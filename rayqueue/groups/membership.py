@@ -24,7 +24,7 @@ from rayqueue.groups.reconcile import bumped, current_record, let_go
 from rayqueue.groups.records import CurrentKey, Member, MemberKey, Record, TargetKey, target_of
 from rayqueue.groups.regroup import ASSIGNORS
 from rayqueue.groups.state import GroupState, Holding
-from rayqueue.protocol.messages.groups import GroupHeartbeat, GroupPartition
+from rayqueue.protocol.groups import GroupHeartbeat, GroupPartition
 
 
 def check_ids(group_id: str, member_id: str = "-", instance_id: str = "") -> None:

@@ -18,7 +18,7 @@ from rayqueue.groups.membership import check_ids
 from rayqueue.groups.records import Offset, OffsetKey, Record
 from rayqueue.groups.result import Result, Surroundings
 from rayqueue.groups.state import GroupState, Holding
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     NO_OFFSET,
     CommittedOffset,
     GroupPartition,

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from rayqueue.groups.records import Current, CurrentKey, GroupKey, Record, held_of
 from rayqueue.groups.state import GroupState, Holding
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 
 def reconciled(group: GroupState, member_id: str, epoch: int) -> Holding | None:

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.errors import CorruptRecord
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 # --- keys -----------------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from rayqueue.groups.reconcile import bumped
 from rayqueue.groups.records import Record, TargetKey, target_of
 from rayqueue.groups.state import GroupState
 from rayqueue.groups.uniform import assign_uniformly
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 DEFAULT_ASSIGNOR = "uniform"
 ASSIGNORS: dict[str, Assignor] = {"uniform": assign_uniformly, "range": assign_ranges}

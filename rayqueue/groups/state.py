@@ -27,7 +27,7 @@ from rayqueue.groups.records import (
     Target,
     TargetKey,
 )
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 NO_GROUP = Group(0, 0, 0, "")
 Partitions = frozenset[GroupPartition]

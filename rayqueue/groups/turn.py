@@ -12,7 +12,7 @@ from rayqueue.groups.regroup import assign, is_outdated
 from rayqueue.groups.result import Surroundings
 from rayqueue.groups.state import GroupState
 from rayqueue.groups.timers import Timers
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 
 class Turn:

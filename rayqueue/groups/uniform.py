@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from rayqueue.groups.assignors import Assignment, Members, Topics, in_order, subscribers
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 Replicas = tuple[int, ...]  # broker ids, in order
 Bins = dict[Replicas, list[GroupPartition]]

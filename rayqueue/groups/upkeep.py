@@ -10,7 +10,7 @@ from rayqueue.groups.state import GroupState
 from rayqueue.groups.timers import Timers
 from rayqueue.groups.turn import Turn
 from rayqueue.groups.views import wholly
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 
 # Offsets that one step forgets at most.
 FORGET_MAX = 1_000

@@ -9,7 +9,8 @@ from rayqueue.groups.offsets import committed, forget
 from rayqueue.groups.records import GroupKey, Record, by_topic
 from rayqueue.groups.result import Result, Surroundings
 from rayqueue.groups.state import NO_GROUP, GroupState
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.groups import (
     AssignedTopic,
     DeleteGroupRequest,
     DescribeGroupRequest,
@@ -19,7 +20,6 @@ from rayqueue.protocol.messages.groups import (
     ListGroupsResponse,
     MemberDescription,
 )
-from rayqueue.protocol.messages.hello import Empty
 
 # (group id, member id) -> heard_ms, behind_ms
 Times = Callable[[str, str], tuple[int, int]]

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.replication.leader_epochs import LeaderEpochs
 from rayqueue.replication.producer_state import ProducerStates
 

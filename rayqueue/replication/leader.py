@@ -23,7 +23,7 @@ import msgspec
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import OutOfOrderSequence, ProducerFenced
 from rayqueue.protocol.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIMESTAMP, BatchHeader
-from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.replication import events as ev
 from rayqueue.replication.flushing import Flushing
 from rayqueue.replication.in_sync import InSync

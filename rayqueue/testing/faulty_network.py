@@ -14,9 +14,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Literal, NamedTuple
 from unittest import mock
 
-from rayqueue.channels.data_channel import DataChannel, Exchange
-from rayqueue.channels.flight_channel import Channel
 from rayqueue.errors import BrokerNotAvailable
+from rayqueue.net.blocking import BlockingClient, BlockingConnection
 
 
 class Node(NamedTuple):
@@ -60,7 +59,7 @@ class FaultyNetwork:
         self._node_at = node_at
         self._lock = threading.Lock()
         self._cuts: list[Cut] = []
-        self._connections: weakref.WeakKeyDictionary[Exchange, tuple[Node, int]] = weakref.WeakKeyDictionary()
+        self._connections: weakref.WeakKeyDictionary[BlockingConnection, tuple[Node, int]] = weakref.WeakKeyDictionary()
 
     def attach(self) -> None:
         """Starts tracking connections."""
@@ -92,7 +91,7 @@ class FaultyNetwork:
             return False
         return any(cut(source, target) or cut(target, source) for cut in cuts)
 
-    def track(self, exchange: Exchange, source: Node, port: int) -> None:
+    def track(self, exchange: BlockingConnection, source: Node, port: int) -> None:
         """Remembers a new connection, and breaks it if its link was cut during the handshake."""
         with self._lock:
             self._connections[exchange] = source, port
@@ -120,31 +119,26 @@ class _Interceptor:
             if not self._networks:
                 self._patches.close()
 
-    def _check_link(self, channel: Channel | DataChannel) -> None:
+    def _check_link(self, channel: BlockingClient) -> None:
         if any(network.is_cut(_current_node(), channel.port) for network in self._networks):
-            raise BrokerNotAvailable(f"Cannot reach {channel.where}: the test has cut this link.")
+            raise BrokerNotAvailable(f"Cannot reach {channel.address}: the test has cut this link.")
 
     def _install(self) -> None:
-        real_start, real_exchange, real_call = threading.Thread.start, DataChannel.exchange, Channel.call
+        real_start, real_exchange = threading.Thread.start, BlockingClient.connect
 
         def start(thread: threading.Thread) -> None:
             _thread_nodes[thread] = _current_node()
             real_start(thread)
 
-        def exchange(channel: DataChannel, *args: Any, **kwargs: Any) -> Exchange:
+        def exchange(channel: BlockingClient, *args: Any, **kwargs: Any) -> BlockingConnection:
             self._check_link(channel)
             opened = real_exchange(channel, *args, **kwargs)
             for network in self._networks:
                 network.track(opened, _current_node(), channel.port)
             return opened
 
-        def call(channel: Channel, *args: Any, **kwargs: Any) -> Any:
-            self._check_link(channel)
-            return real_call(channel, *args, **kwargs)
-
         self._patches.enter_context(mock.patch.object(threading.Thread, "start", start))
-        self._patches.enter_context(mock.patch.object(DataChannel, "exchange", exchange))
-        self._patches.enter_context(mock.patch.object(Channel, "call", call))
+        self._patches.enter_context(mock.patch.object(BlockingClient, "connect", exchange))
 
 
 _interceptor = _Interceptor()

@@ -29,9 +29,9 @@ from rayqueue.actors.replication.giving_way import GivesWay
 from rayqueue.actors.replication.partition_directories import NAME_MAX
 from rayqueue.actors.replication.replica_host import ReplicaHost
 from rayqueue.actors.replication.start_mark import Mark
-from rayqueue.channels.addresses import format_addresses
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
+from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.index_entries import ENTRY
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log

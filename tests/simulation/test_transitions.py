@@ -13,7 +13,7 @@ from rayqueue.client.groups.core import member
 from rayqueue.client.producer.core import lanes
 from rayqueue.coordination.quorum import machine
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
-from rayqueue.protocol.messages.groups import LEAVE_EPOCH, GroupCoordinatorAddress
+from rayqueue.protocol.groups import LEAVE_EPOCH, GroupCoordinatorAddress
 from rayqueue.replication import follower
 from tests.simulation.partitions.simulation import Simulation as Partitions
 from tests.simulation.quorum.simulation import Simulation as Quorum

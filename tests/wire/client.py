@@ -10,17 +10,25 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.channels.data_channel import Exchange
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import AdminConfig
-from rayqueue.protocol import codec, ipc
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.protocol import api, ipc
 from rayqueue.protocol.batches import decode
+from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.index_entries import unpack_entries
-from rayqueue.protocol.messages.fetch import FetchPart, FetchPartition, FetchRequest, FetchResponse
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
-from rayqueue.protocol.messages.metadata import TopicInfo
-from rayqueue.protocol.messages.produce import ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicSpec, TopicsResponse
+from rayqueue.protocol.replica import (
+    FETCH,
+    PRODUCE,
+    FetchPart,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    ProduceBatch,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+)
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.testing.inprocess import InProcessCluster
 
@@ -76,7 +84,7 @@ class Batch:
 class Reader:
     """A fetch connection and the records that it has received."""
 
-    exchange: Exchange
+    exchange: BlockingConnection
     schema: pa.Schema
     parts: list[FetchPart] = field(default_factory=list)
     values: list[bytes] = field(default_factory=list)
@@ -85,7 +93,7 @@ class Reader:
     def step(self) -> FetchPart:
         """Receives one response and returns its first part."""
         message, rows = self.exchange.receive()
-        response = codec.decode(message, FetchResponse)
+        response = api.decode(message, FetchResponse)
         self.parts += response.parts
         for part, row in zip(response.parts, rows, strict=False):
             entries = unpack_entries(part.entries)
@@ -106,19 +114,18 @@ class WireClient:
     def __init__(self, cluster: InProcessCluster) -> None:
         self.cluster = cluster
         self.client = ClusterClient(AdminConfig.parse({"bootstrap.servers": cluster.bootstrap_servers}))
-        self._exchanges: list[Exchange] = []
+        self._exchanges: list[BlockingConnection] = []
 
     def create(self, name: str, partitions: int = 1, **configs: str) -> TopicInfo:
         spec = TopicSpec(name, partitions, -1, {k.replace("_", "."): v for k, v in configs.items()}, b"", "")
-        response = self.client.call_coordinator("create_topics", CreateTopicsRequest([spec]), TopicsResponse)
+        response = self.client.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
         assert not response.results[0].error, response.results[0]
         self.client.refresh([name], min_index=response.index)
         return self.client.topic(name, refresh=True)
 
-    def open(self, kind: str, topic: TopicInfo, partition: int = 0, client_id: str = "") -> Exchange:
+    def open(self, kind: str, topic: TopicInfo, partition: int = 0, client_id: str = "") -> BlockingConnection:
         info = self.client.topic(topic.name, refresh=True).partitions[partition]
-        hello = Hello(PROTOCOL_VERSION, kind, broker_id=info.leader, incarnation=info.incarnation, client_id=client_id)
-        exchange = self.client.data_channel(info.host, info.port).exchange(hello, TIMEOUT_S)
+        exchange = self.client.channel(info.host, info.port).connect(TIMEOUT_S, client_id=client_id)
         self._exchanges.append(exchange)
         return exchange
 
@@ -129,7 +136,7 @@ class WireClient:
     def subscribe(self, topic: TopicInfo, offset: int, partition: int = 0, credit: int = 1 << 30) -> Reader:
         exchange = self.open("fetch", topic, partition)
         wanted = FetchPartition(1, topic.topic_id, partition, offset, -1, False)
-        exchange.send(codec.encode(FetchRequest([wanted], [], credit)))
+        exchange.send(FETCH, FetchRequest([wanted], [], credit))
         return Reader(exchange, DEFAULT_SCHEMA)
 
     def close(self) -> None:
@@ -138,16 +145,16 @@ class WireClient:
         self.client.close()
 
 
-def send(exchange: Exchange, batches: list[Batch], correlation: int = 0, acks: int = -1) -> None:
+def send(exchange: BlockingConnection, batches: list[Batch], correlation: int = 0, acks: int = -1) -> None:
     request = ProduceRequest(correlation, acks, [batch.header() for batch in batches])
-    exchange.send(codec.encode(request), [batch.row for batch in batches])
+    exchange.send(PRODUCE, request, [batch.row for batch in batches])
 
 
-def answer(exchange: Exchange) -> ProduceResponse:
-    return codec.decode(exchange.receive()[0], ProduceResponse)
+def answer(exchange: BlockingConnection) -> ProduceResponse:
+    return api.decode(exchange.receive()[0], ProduceResponse)
 
 
-def produce(exchange: Exchange, batch: Batch) -> ProduceResult:
+def produce(exchange: BlockingConnection, batch: Batch) -> ProduceResult:
     """Sends one batch and waits for its result."""
     send(exchange, [batch])
     return answer(exchange).results[0]

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.support import unique_name
 from tests.wire.client import WireClient

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.api import decode
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import FETCH, FetchPartition, FetchRequest, FetchResponse
 from tests.wire.client import (
     WireClient,
     produce,
@@ -28,10 +28,10 @@ def test_each_invalid_partition_of_a_fetch_gets_its_own_error(wire: WireClient, 
         FetchPartition(3, topic.topic_id, 0, 0, -1, False),
         FetchPartition(3, topic.topic_id, 1, 0, -1, False),
     ]
-    exchange.send(codec.encode(FetchRequest(wanted, [], 1)))
+    exchange.send(FETCH, FetchRequest(wanted, [], 1))
     errors_by_id: list[tuple[int, str]] = []
     while len(errors_by_id) < 4:
-        parts = codec.decode(exchange.receive()[0], FetchResponse).parts
+        parts = decode(exchange.receive()[0], FetchResponse).parts
         errors_by_id += [(part.subscription, part.error) for part in parts]
     assert sorted(errors_by_id) == [
         (1, "UnknownTopicOrPartition"),

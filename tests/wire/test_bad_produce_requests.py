@@ -7,14 +7,16 @@ import threading
 from typing import Any
 
 import google_crc32c
+import msgspec
 import pyarrow as pa
 import pytest
 
 from rayqueue import errors
-from rayqueue.protocol import codec, ipc
+from rayqueue.protocol import ipc
+from rayqueue.protocol.api import encode
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
-from rayqueue.protocol.messages.metadata import TopicInfo
-from rayqueue.protocol.messages.produce import ProduceRequest
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import PRODUCE, ProduceRequest
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.wire.client import (
     TIME,
@@ -129,16 +131,16 @@ def test_each_batch_of_a_request_has_its_own_result(wire: WireClient, topic: Top
     ("message", "rows"),
     [
         (b"\xff garbage", [b"x"]),
-        (codec.encode(ProduceRequest(1, -1, [])), []),
-        (codec.encode(ProduceRequest(1, 5, [])), [b"x"]),
-        (codec.encode({"not": "a request"}), [b"x"]),
+        (encode(ProduceRequest(1, -1, [])), []),
+        (encode(ProduceRequest(1, 5, [])), [b"x"]),
+        (encode({"not": "a request"}), [b"x"]),
     ],
 )
 def test_malformed_request_closes_only_its_connection(
     wire: WireClient, topic: TopicInfo, message: bytes, rows: list[bytes]
 ) -> None:
     exchange = wire.open("produce", topic)
-    exchange.send(message, [pa.py_buffer(row) for row in rows])
+    exchange.send(PRODUCE, msgspec.Raw(message), [pa.py_buffer(row) for row in rows])
     with pytest.raises(errors.ProtocolError):
         exchange.receive()
     assert produce(wire.open("produce", topic), wire.batch(topic, [b"fine"])).base_offset == 0

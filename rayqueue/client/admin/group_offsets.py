@@ -13,9 +13,9 @@ from rayqueue.client.arguments import place_of, timestamp_ms, topic_names, whole
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, query_offsets, try_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
-from rayqueue.protocol.messages.groups import NO_OFFSET, CommittedOffset, DescribeGroupResponse, places
-from rayqueue.protocol.messages.logs import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.groups import NO_OFFSET, CommittedOffset, DescribeGroupResponse, places
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 
 LOGS_TIMEOUT_S = 3.0  # a leader that is away holds up a description no longer; what is missing is then said
 

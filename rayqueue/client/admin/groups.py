@@ -10,28 +10,30 @@ from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMemb
 from rayqueue.client.admin.group_offsets import describe_offsets, reset_targets
 from rayqueue.client.arguments import ByPartition, Partition, text_of, topic_partitions
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.groups.calls import FIND_ACTION, CoordinatorCalls
+from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound, from_wire
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.groups import (
+    DELETE_GROUP,
+    DESCRIBE_GROUP,
+    FIND_GROUP_COORDINATOR,
+    LIST_GROUPS,
+    OFFSET_COMMIT,
     AssignedTopic,
     CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,
     DescribeGroupResponse,
     FindGroupCoordinator,
-    GroupCoordinatorAddress,
     GroupListing,
     GroupPartition,
     ListGroupsRequest,
-    ListGroupsResponse,
     MemberDescription,
     OffsetCommitRequest,
-    OffsetCommitResponse,
     places,
 )
-from rayqueue.protocol.messages.hello import Empty
 from rayqueue.types import TopicPartition
 
 
@@ -117,7 +119,7 @@ class AdminGroups:
             GroupNotFound: The group does not exist.
             GroupNotEmpty: The group has members.
         """
-        self._ask_group(group, "delete_group", DeleteGroupRequest(group), Empty)
+        self._ask_group(group, DELETE_GROUP, DeleteGroupRequest(group))
 
     def delete_group_offsets(self, group: str, partitions: Iterable[Partition]) -> None:
         """Deletes a group's committed offsets for the given partitions (KIP-496).
@@ -129,23 +131,19 @@ class AdminGroups:
         """
         wanted = topic_partitions(partitions)
         keys = [GroupPartition(self._client.topic(tp.topic).topic_id, tp.partition) for tp in wanted]
-        self._ask_group(group, "delete_group", DeleteGroupRequest(group, keys), Empty)
+        self._ask_group(group, DELETE_GROUP, DeleteGroupRequest(group, keys))
 
     def _list_groups(self, left_s: float) -> list[GroupListing]:
         found: list[GroupListing] = []
         topics = self._client.refresh([GROUPS_TOPIC], timeout_s=left_s).topics
         for shard in range(len(topics[0].partitions) if topics else 0):  # without the topic there was never a group
-            one = self._client.call_broker(
-                FIND_ACTION, FindGroupCoordinator("", shard=shard), GroupCoordinatorAddress, left_s
-            )
-            channel = self._client.data_channel(one.host, one.port)
-            found += channel.call("list_groups", ListGroupsRequest(shard), ListGroupsResponse, left_s).groups
+            one = self._client.call_broker(FIND_GROUP_COORDINATOR, FindGroupCoordinator("", shard=shard), left_s)
+            channel = self._client.channel(one.host, one.port)
+            found += channel.call(LIST_GROUPS, ListGroupsRequest(shard), left_s).groups
         return found
 
     def _told(self, group: str) -> DescribeGroupResponse:
-        told: DescribeGroupResponse = self._ask_group(
-            group, "describe_group", DescribeGroupRequest(group), DescribeGroupResponse
-        )
+        told: DescribeGroupResponse = self._ask_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
         return told
 
     def _commit(self, group: str, offsets: Mapping[tuple[str, int], int]) -> None:
@@ -156,17 +154,17 @@ class AdminGroups:
             for (name, number), offset in offsets.items()
         ]
         request = OffsetCommitRequest(group, "", 0, commits)
-        response = self._ask_group(group, "offset_commit", request, OffsetCommitResponse)
+        response = self._ask_group(group, OFFSET_COMMIT, request)
         for error, message in zip(response.errors, response.messages, strict=True):
             if error:
                 raise from_wire(error, message)
 
-    def _ask_group(self, group: str, action: str, request: Any, reply: type[Any]) -> Any:
+    def _ask_group(self, group: str, api: Api[Any, Any], request: Any) -> Any:
         if not text_of(group, "a group's id"):
             raise ConfigError("The group id must be a non-empty string.")
         calls = CoordinatorCalls(self._client, group, self._config.client_id, lambda: -1)
         try:
-            return calls.call(action, request, reply, self._client.request_timeout_s)
+            return calls.call(api, request, self._client.request_timeout_s)
         finally:
             calls.close()
 

@@ -7,17 +7,17 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.channels.data_channel import DataChannel
 from rayqueue.client.arguments import topic_partition, topic_partitions, whole
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders, query_offsets
 from rayqueue.errors import OffsetOutOfRange
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.logs import (
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.replica import (
+    DELETE_RECORDS,
+    DESCRIBE_LOGS,
     LATEST_TIMESTAMP,
     DeleteRecordsRequest,
-    DescribeLogsResponse,
-    ListOffsetsResponse,
     LogDescription,
     OffsetAnswer,
     TruncateQuery,
@@ -33,15 +33,15 @@ class LogAnswer(msgspec.Struct):
     message: str = ""
 
 
-def ask_logs(channel: DataChannel, questions: Sequence[Question], timeout_s: float) -> list[LogAnswer]:
+def ask_logs(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[LogAnswer]:
     """Where logs begin and end, how large they are, where they lie."""
-    logs = channel.call("describe_logs", Empty(), DescribeLogsResponse, timeout_s).logs
+    logs = channel.call(DESCRIBE_LOGS, Empty(), timeout_s).logs
     found = {(entry.topic_id, entry.partition): entry for entry in logs}
     answers = []
     for question in questions:
         entry = found.get((question.topic_id, question.partition))
         if entry is None:
-            message = f"{channel.where} does not hold {question.where} (yet)"
+            message = f"{channel.address} does not hold {question.where} (yet)"
             answers.append(LogAnswer(None, "NotLeaderOrFollower", message))
         else:
             answers.append(LogAnswer(entry))
@@ -59,9 +59,9 @@ def delete_records(client: ClusterClient, wanted: Mapping[TopicPartition, int]) 
     return {tp: answer.offset for tp, answer in zip(before, answers, strict=True)}
 
 
-def _ask_delete(channel: DataChannel, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
+def _ask_delete(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
     queries = [TruncateQuery(q.topic_id, q.partition, q.query) for q in questions]
-    return channel.call("delete_records", DeleteRecordsRequest(queries), ListOffsetsResponse, timeout_s).answers
+    return channel.call(DELETE_RECORDS, DeleteRecordsRequest(queries), timeout_s).answers
 
 
 def truncations(offsets: Any) -> dict[TopicPartition, int]:

@@ -14,14 +14,16 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_wire,
 )
-from rayqueue.protocol.messages.metadata import MetadataResponse, PartitionInfo, TopicInfo
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
     ElectLeadersRequest,
     ElectLeadersResponse,
+    MetadataResponse,
+    NamedError,
+    PartitionInfo,
     Reassignment,
     ReassignPartitionsRequest,
+    TopicInfo,
 )
-from rayqueue.protocol.messages.topics import NamedError
 from rayqueue.types import TopicPartition
 
 Find = Callable[[str], TopicInfo]

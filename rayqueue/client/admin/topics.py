@@ -11,7 +11,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.channels.addresses import format_address
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -24,9 +23,9 @@ from rayqueue.client.arguments import whole
 from rayqueue.config.settings import checked_text, to_text
 from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
 from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFactor, InvalidTopic, SchemaMismatch
-from rayqueue.protocol.messages.logs import LogDescription
-from rayqueue.protocol.messages.metadata import MetadataResponse, PartitionInfo, TopicInfo
-from rayqueue.protocol.messages.topics import TopicSpec
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo, TopicSpec
+from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.schemas import deserialize_schema, leaf_types, serialize_schema, typed_log_schema
 
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from rayqueue.channels.repair import request_repair
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.core.effects import LookUp, Refresh, Repair
 from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame, RepairEnded
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.protocol.messages.logs import ListOffsetsRequest, ListOffsetsResponse
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import LIST_OFFSETS, VERIFY_BATCH, ListOffsetsRequest, RepairRequest
 
 
 def ask_metadata(client: ClusterClient, refresh: Refresh, inbox: Inbox) -> None:
@@ -31,9 +30,9 @@ def ask_offsets(client: ClusterClient, lookup: LookUp, inbox: Inbox, timeout_s: 
 
     def run() -> None:
         try:
-            channel = client.data_channel(lookup.endpoint.host, lookup.endpoint.port)
+            channel = client.channel(lookup.endpoint.host, lookup.endpoint.port)
             request = ListOffsetsRequest(lookup.queries)
-            inbox.put(OffsetsCame(lookup.number, channel.call("list_offsets", request, ListOffsetsResponse, timeout_s)))
+            inbox.put(OffsetsCame(lookup.number, channel.call(LIST_OFFSETS, request, timeout_s)))
         except RayQueueError as error:
             inbox.put(OffsetsCame(lookup.number, error))
 
@@ -54,8 +53,8 @@ def ask_repair(client: ClusterClient, repair: Repair, inbox: Inbox) -> None:
 
     def once(left_s: float) -> None:
         if replica := repair.follower or leader(left_s):
-            channel = client.data_channel(replica.host, replica.port)
-            request_repair(channel, cursor.topic_id, cursor.partition, repair.offset, left_s)
+            channel = client.channel(replica.host, replica.port)
+            channel.call(VERIFY_BATCH, RepairRequest(cursor.topic_id, cursor.partition, repair.offset), left_s)
 
     def run() -> None:
         try:

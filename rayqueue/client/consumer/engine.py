@@ -9,7 +9,6 @@ from typing import NamedTuple
 from weakref import WeakMethod
 
 from rayqueue.backoff import earlier
-from rayqueue.channels.locality import may_be_here
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.background import ask_metadata, ask_offsets, ask_repair
 from rayqueue.client.consumer.chunk import LogChunk, Run
@@ -46,9 +45,10 @@ from rayqueue.client.consumer.read_ahead import Ahead
 from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, StorageError
+from rayqueue.net.addresses import may_be_here
+from rayqueue.protocol.controller import Endpoint, MetadataResponse
+from rayqueue.protocol.groups import CommittedOffset
 from rayqueue.protocol.index_entries import unpack_entries
-from rayqueue.protocol.messages.groups import CommittedOffset
-from rayqueue.protocol.messages.metadata import Endpoint, MetadataResponse
 from rayqueue.storage.mapped import MappedLog
 from rayqueue.validation import validate
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections.abc import Iterator
 
-from rayqueue.channels.data_channel import Exchange
-from rayqueue.channels.locality import on_this_host
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.inbox import Closed, Event, Inbox, Opened, Received
-from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.fetch import FetchRequest, FetchResponse
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.errors import BrokerNotAvailable, ProtocolError, RayQueueError
+from rayqueue.net.addresses import is_local_directory
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.net.framing import check_version
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FETCH, LOCATE_DATA, FetchRequest
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -37,13 +38,16 @@ class FetchLink:
         self.endpoint = endpoint
         self._client = client
         self._inbox = inbox
-        self._hello = Hello(PROTOCOL_VERSION, "fetch", cluster_id, endpoint.broker_id, endpoint.incarnation, client_id)
+        self._client_id = client_id
+        self._cluster_id = cluster_id
+        self._data_directory = ""  # The server's, if it is on this host.
+        self._checked_paths: set[str] = {""}
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._exchange: Exchange | None = None
+        self._exchange: BlockingConnection | None = None
         self._closed = False
         self.unread = False
-        self._decode = codec.decoder(FetchResponse).decode
+        self._decode = FETCH.decode_response
         self._thread = threading.Thread(target=self._open, name=f"rayqueue-fetch-{endpoint.port}", daemon=True)
         try:
             self._thread.start()
@@ -52,9 +56,7 @@ class FetchLink:
 
     def _open(self) -> None:
         try:
-            channel = self._client.data_channel(self.endpoint.host, self.endpoint.port)
-            exchange = channel.exchange(self._hello, self._timeout_s)
-            local = on_this_host(exchange.welcome)
+            exchange = self._connect()
         except RayQueueError as error:
             self._inbox.put(Closed(self, self.endpoint, error))
             return
@@ -68,7 +70,34 @@ class FetchLink:
         if closed:
             exchange.close()
         else:
-            self._inbox.put(Opened(self, self.endpoint, local))
+            self._inbox.put(Opened(self, self.endpoint, bool(self._data_directory)))
+
+    def _connect(self) -> BlockingConnection:
+        endpoint = self.endpoint
+        connection = self._client.channel(endpoint.host, endpoint.port).connect(
+            self._timeout_s,
+            cluster_id=self._cluster_id,
+            broker_id=endpoint.broker_id,
+            incarnation=endpoint.incarnation,
+            client_id=self._client_id,
+        )
+        try:
+            check_version(FETCH, connection.handshake)
+            directory = connection.call(LOCATE_DATA, Empty(), self._timeout_s)
+        except BaseException:
+            connection.close()
+            raise
+        if is_local_directory(directory.path, directory.nonce):
+            self._data_directory = directory.path
+        return connection
+
+    def _check_path(self, path: str) -> None:
+        """Rejects a log directory outside the server's data directory, because the consumer maps the files in it."""
+        partitions = os.path.join(self._data_directory, "partitions")
+        parent, name = os.path.split(path)
+        if not self._data_directory or parent != partitions or name in ("", ".", ".."):
+            raise ProtocolError(f"The server named {path!r}, which is outside its data directory.")
+        self._checked_paths.add(path)
 
     def _failed(self, error: Exception) -> RayQueueError:
         return BrokerNotAvailable(f"reading from {self.endpoint.host}:{self.endpoint.port} failed: {error}")
@@ -87,7 +116,11 @@ class FetchLink:
                 if received is None:
                     return
                 message, rows = received
-                yield Received(self, self.endpoint, self._decode(message), rows)
+                response = self._decode(message)
+                for part in response.parts:
+                    if part.path not in self._checked_paths:
+                        self._check_path(part.path)
+                yield Received(self, self.endpoint, response, rows)
                 if not rows and not self._exchange.buffered:
                     return  # behind a watermark there is seldom more, and the next look finds it
             self.unread = True
@@ -109,7 +142,7 @@ class FetchLink:
         """Sends a request; if the stream is broken, its next reader is told."""
         assert self._exchange is not None, "a request follows Opened"
         try:
-            self._exchange.send(codec.encode(request))
+            self._exchange.send(FETCH, request)
         except RayQueueError as error:
             log.debug("a fetch request to %s:%d was not sent: %s", self.endpoint.host, self.endpoint.port, error)
             self._inbox.put(self._end(error))

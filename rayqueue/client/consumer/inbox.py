@@ -14,10 +14,9 @@ import pyarrow as pa
 from rayqueue.client.consumer.core.effects import Repair
 from rayqueue.client.wake_pipe import WakePipe
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.fetch import FetchResponse
-from rayqueue.protocol.messages.groups import CommittedOffset
-from rayqueue.protocol.messages.logs import ListOffsetsResponse
-from rayqueue.protocol.messages.metadata import Endpoint, MetadataResponse
+from rayqueue.protocol.controller import Endpoint, MetadataResponse
+from rayqueue.protocol.groups import CommittedOffset
+from rayqueue.protocol.replica import FetchResponse, ListOffsetsResponse
 
 
 class Opened(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema
 
 PLACE = pa.schema(

@@ -21,7 +21,7 @@ from rayqueue.client.consumer.guard import Guard
 from rayqueue.client.consumer.reader import Reader
 from rayqueue.client.leader_queries import query_offsets
 from rayqueue.errors import ConfigError, RequestTimeout, UnknownTopicOrPartition
-from rayqueue.protocol.messages.logs import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, TopicPartition, Watermarks
 
 

@@ -18,8 +18,8 @@ from rayqueue.client.groups.membership import Membership
 from rayqueue.client.groups.session import now_ms
 from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.errors import ConfigError, RayQueueError
-from rayqueue.protocol.messages.groups import CommittedOffset, GroupPartition
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.consumer")

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.groups.committer import Committer
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.groups import CommittedOffset
+from rayqueue.protocol.groups import CommittedOffset
 
 log = logging.getLogger("rayqueue.consumer")
 

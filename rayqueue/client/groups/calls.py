@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from rayqueue.channels.data_channel import Exchange
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, GroupCoordinatorNotAvailable, RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.groups import FindGroupCoordinator, GroupCoordinatorAddress
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, DataCall, Hello
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterMismatch,
+    GroupCoordinatorNotAvailable,
+    ProtocolError,
+    RayQueueError,
+)
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinator, GroupCoordinatorAddress
 
 T = TypeVar("T")
 
-FIND_ACTION = "find_group_coordinator"
 TRY_S = 5.0  # an answer that takes longer will not come: the coordinator hangs, or cannot write
 
 
@@ -27,12 +31,16 @@ def find_coordinator(client: ClusterClient, group_id: str, known: int, timeout_s
         RayQueueError: as `ClusterClient.call_broker`.
     """
     request = FindGroupCoordinator(group_id, known)
-    return client.call_broker(FIND_ACTION, request, GroupCoordinatorAddress, timeout_s)
+    return client.call_broker(FIND_GROUP_COORDINATOR, request, timeout_s)
 
 
-def hello_to(address: GroupCoordinatorAddress, kind: str, client_id: str) -> Hello:
-    """Opens an exchange with the coordinator at this address, and no other process."""
-    return Hello(PROTOCOL_VERSION, kind, "", address.broker_id, address.incarnation, client_id)
+def connect(
+    client: ClusterClient, address: GroupCoordinatorAddress, client_id: str, timeout_s: float
+) -> BlockingConnection:
+    """Connects to the group coordinator at this address, and to no other process."""
+    return client.channel(address.host, address.port).connect(
+        timeout_s, broker_id=address.broker_id, incarnation=address.incarnation, client_id=client_id
+    )
 
 
 class CoordinatorCalls:
@@ -48,39 +56,31 @@ class CoordinatorCalls:
         self._client_id = client_id
         self._known = known
         self._lock = threading.Lock()
-        self._exchange: Exchange | None = None
+        self._exchange: BlockingConnection | None = None
         self._epoch = -1  # of the coordinator at the other end
         self._unlucky = -1  # of the coordinator with which a call failed last
 
-    def call(self, action: str, request: object, reply: type[T], timeout_s: float) -> T:
+    def call(self, api: Api[Any, T], request: object, timeout_s: float) -> T:
         """Sends one request; retries it, also with another coordinator, as long as that can help and there is time.
 
         Raises:
             GroupCoordinatorNotAvailable, BrokerNotAvailable, RequestTimeout: nobody has answered in time.
             RayQueueError: what the coordinator replied with.
         """
-        body = codec.encode(DataCall(action, codec.encode(request)))
-        return self._client.retry(lambda left: self._once(body, reply, min(left, TRY_S)), timeout_s)
+        return self._client.retry(lambda left: self._once(api, request, min(left, TRY_S)), timeout_s)
 
-    def _once(self, body: bytes, reply: type[T], left_s: float) -> T:
+    def _once(self, api: Api[Any, T], request: object, left_s: float) -> T:
         with self._lock:
             try:
-                exchange = self._connected(left_s)
-                exchange.send(body)
-                answer = exchange.receive_within(left_s)
-            except BaseException:  # Ctrl-C too: a late answer would be taken for that to the next request
-                self._unlucky = self._epoch
-                self._hang_up()
-                raise
-            try:
-                return codec.decode_reply(answer, reply)
-            except RayQueueError as error:
-                if error.retriable:
+                return self._connected(left_s).call(api, request, left_s)
+            except BaseException as error:
+                # After an interrupt or a timeout, a late response would be mistaken for that of the next request.
+                if not isinstance(error, RayQueueError) or error.retriable or isinstance(error, ProtocolError):
                     self._unlucky = self._epoch
                     self._hang_up()
                 raise
 
-    def _connected(self, left_s: float) -> Exchange:
+    def _connected(self, left_s: float) -> BlockingConnection:
         if self._exchange is not None and self._epoch < self._known():
             self._hang_up()
         if self._exchange is None:
@@ -90,9 +90,8 @@ class CoordinatorCalls:
                     f"broker {address.broker_id} is named as the coordinator of group {self._group_id!r} under epoch "
                     f"{address.leader_epoch}, and of epoch {self._known()} has been heard"
                 )
-            channel = self._client.data_channel(address.host, address.port)
             try:
-                self._exchange = channel.exchange(hello_to(address, "call", self._client_id), left_s)
+                self._exchange = connect(self._client, address, self._client_id, left_s)
             except ClusterMismatch as error:  # it was started anew, and the broker's news are older
                 raise BrokerNotAvailable(str(error)) from error
             self._epoch = address.leader_epoch

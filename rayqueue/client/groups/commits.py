@@ -22,7 +22,7 @@ from rayqueue.client.groups.auto_commit import offset_of
 from rayqueue.client.groups.membership import Membership
 from rayqueue.errors import ConfigError, PartitionNotOwned
 from rayqueue.message import Message
-from rayqueue.protocol.messages.groups import CommittedOffset, GroupPartition
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
 
 _NO_GROUP = "Set group_id, or store the result of position() yourself and pass it to assign() after a restart."

@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.errors import RayQueueError, RequestTimeout, from_wire
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
+    OFFSET_COMMIT,
+    OFFSET_FETCH,
     CommittedOffset,
     GroupPartition,
     OffsetCommitRequest,
-    OffsetCommitResponse,
     OffsetFetchRequest,
-    OffsetFetchResponse,
 )
 
 log = logging.getLogger("rayqueue.consumer")
@@ -127,7 +127,7 @@ class Committer:
         number = next(self._numbers)
         own_id = "" if standing.member_id else self._committer_id
         request = OffsetCommitRequest(self._group_id, standing.member_id, standing.epoch, list(offsets), number, own_id)
-        response = self._calls.call("offset_commit", request, OffsetCommitResponse, timeout_s)
+        response = self._calls.call(OFFSET_COMMIT, request, timeout_s)
         self.on_done([one for one, error in zip(offsets, response.errors, strict=True) if not error])
         return {
             (one.topic_id, one.partition): from_wire(error, message)
@@ -145,7 +145,7 @@ class Committer:
 
         member_id = self._standing().member_id if as_member else ""
         request = OffsetFetchRequest(self._group_id, list(partitions), member_id)
-        return self._calls.call("offset_fetch", request, OffsetFetchResponse, timeout_s or self._timeout_s).offsets
+        return self._calls.call(OFFSET_FETCH, request, timeout_s or self._timeout_s).offsets
 
     # --- in the background -------------------------------------------------------------------------------------------
 

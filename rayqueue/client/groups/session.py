@@ -8,10 +8,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from rayqueue.channels.data_channel import Exchange
-from rayqueue.channels.locality import may_be_here
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.groups.calls import find_coordinator, hello_to
+from rayqueue.client.groups.calls import connect, find_coordinator
 from rayqueue.client.groups.core.effects import (
     Changes,
     Connect,
@@ -27,8 +25,10 @@ from rayqueue.client.groups.core.effects import (
 from rayqueue.client.groups.core.member import MemberMachine
 from rayqueue.client.wake_pipe import WakePipe
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.groups import GroupCoordinatorAddress, GroupHeartbeatResponse, GroupPartition
+from rayqueue.net.addresses import may_be_here
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.protocol.api import decoder
+from rayqueue.protocol.groups import GROUP_HEARTBEAT, GroupCoordinatorAddress, GroupHeartbeatResponse, GroupPartition
 from rayqueue.validation import validate
 
 log = logging.getLogger("rayqueue.consumer")
@@ -62,9 +62,9 @@ class GroupSession:
         self._chores = list(chores)
         self._closed = False
         self._out = threading.Event()
-        self._exchange: Exchange | None = None
+        self._exchange: BlockingConnection | None = None
         self._local_brokers: list[int] | None = None
-        self._decode = codec.decoder(GroupHeartbeatResponse).decode
+        self._decode = decoder(GroupHeartbeatResponse).decode
         self._pipe = WakePipe()
         self._thread = threading.Thread(target=self._run, name=f"rayqueue-group-{member.group_id}", daemon=True)
 
@@ -206,7 +206,7 @@ class GroupSession:
             case Say(heartbeat):
                 if self._exchange is not None:
                     try:
-                        self._exchange.send(codec.encode(heartbeat))
+                        self._exchange.send(GROUP_HEARTBEAT, heartbeat)
                     except RayQueueError as error:
                         self._broke(error)
             case HangUp():
@@ -231,9 +231,8 @@ class GroupSession:
             self.machine.on_found(answer, now_ms())
 
     def _connect(self, address: GroupCoordinatorAddress) -> None:
-        hello = hello_to(address, "group", self.machine.member.client_id)
         try:
-            self._exchange = self._client.data_channel(address.host, address.port).exchange(hello, OPEN_S)
+            self._exchange = connect(self._client, address, self.machine.member.client_id, OPEN_S)
         except RayQueueError as error:
             self._broke(error)
             return

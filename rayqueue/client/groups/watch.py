@@ -12,8 +12,14 @@ from rayqueue.client.groups.core.effects import Phase
 from rayqueue.client.groups.session import GroupSession
 from rayqueue.client.leader_queries import query_offsets
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.groups import DescribeGroupRequest, DescribeGroupResponse, MemberDescription, places
-from rayqueue.protocol.messages.logs import LATEST_TIMESTAMP
+from rayqueue.protocol.groups import (
+    DESCRIBE_GROUP,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    MemberDescription,
+    places,
+)
+from rayqueue.protocol.replica import LATEST_TIMESTAMP
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -155,7 +161,7 @@ class WaitingWatch:
             self._ask_ms = now_ms + ASK_EVERY_MS
         try:
             request = DescribeGroupRequest(member.group_id)
-            group = self._calls.call("describe_group", request, DescribeGroupResponse, ASK_S)
+            group = self._calls.call(DESCRIBE_GROUP, request, ASK_S)
         except RayQueueError as error:
             why = f"and its coordinator does not say why: {error}"
         else:

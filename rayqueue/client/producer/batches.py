@@ -10,7 +10,6 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.channels.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Chunk
 from rayqueue.client.producer.core.lanes import Batch, Lane
 from rayqueue.client.producer.core.partitioner import Rows
@@ -20,6 +19,7 @@ from rayqueue.client.producer.encoding.slicing import cut
 from rayqueue.client.producer.encoding.tables import pieces
 from rayqueue.client.producer.future import Part, Receipt
 from rayqueue.client.producer.topics import ProducerTopic
+from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.columns import binary_array, nulls
 from rayqueue.protocol.crc import crc_of

@@ -9,14 +9,14 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
-from rayqueue.channels.data_channel import Exchange
-from rayqueue.channels.shared_memory import ClientMemory
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.errors import BrokerNotAvailable, RayQueueError, from_wire
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
-from rayqueue.protocol.messages.metadata import Endpoint
-from rayqueue.protocol.messages.produce import ProduceRequest, ProduceResponse, ProduceResult
+from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout, StorageError, from_wire
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.net.framing import check_version
+from rayqueue.net.shared_memory import ClientMemory
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import PRODUCE, SHARE_MEMORY, ProduceRequest, ProduceResult
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -52,7 +52,8 @@ class ProduceLink:
         self._listener = listener
         self._client_id = client_id
         self._timeout_s = timeout_s
-        self._exchange: Exchange | None = None
+        self.memory: ClientMemory | None = None  # Shared with the server, if it is on this host.
+        self._exchange: BlockingConnection | None = None
         # Rows are kept until the server has answered their request, even if the producer has given up their batch:
         # until then the server may read them in the shared memory, and nothing else may be written there.
         self._unanswered: deque[list[pa.Buffer]] = deque()
@@ -76,16 +77,10 @@ class ProduceLink:
             raise BrokerNotAvailable(f"{self!r} is not open")
         if request.acks != 0:
             self._unanswered.append(rows)
-        memory = exchange.memory
+        memory = self.memory
         if memory is not None:
             rows = [row for batch, row in zip(request.batches, rows, strict=True) if not memory.refer(batch, row)]
-        exchange.send(codec.encode(request), rows)
-
-    @property
-    def memory(self) -> ClientMemory | None:
-        """What the server shares with this process."""
-        exchange = self._exchange
-        return None if exchange is None else exchange.memory
+        exchange.send(PRODUCE, request, rows)
 
     def close(self) -> None:
         """Ends the link; the thread ends soon after."""
@@ -105,8 +100,8 @@ class ProduceLink:
         try:
             exchange = self._open()
             opened = True
-            decode = codec.decoder(ProduceResponse).decode
-            self._listener.link_opened(self, exchange.welcome.max_in_flight)
+            decode = PRODUCE.decode_response
+            self._listener.link_opened(self, exchange.handshake.max_in_flight)
             while True:
                 message, _ = exchange.receive()
                 if self._unanswered:
@@ -121,15 +116,28 @@ class ProduceLink:
             self._exchange.close()
         self._listener.link_ended(self, opened, ended)
 
-    def _open(self) -> Exchange:
+    def _open(self) -> BlockingConnection:
         node = self.node
-        hello = Hello(PROTOCOL_VERSION, "produce", "", node.broker_id, node.incarnation, self._client_id)
-        exchange = self._cluster.data_channel(node.host, node.port).exchange(hello, self._timeout_s)
+        exchange = self._cluster.channel(node.host, node.port).connect(
+            self._timeout_s,
+            broker_id=node.broker_id,
+            incarnation=node.incarnation,
+            client_id=self._client_id,
+            small_requests=False,
+        )
         with self._lock:
             self._exchange = exchange
             closed = self._closed
         if closed:
             raise BrokerNotAvailable("the producer was closed")
+        check_version(PRODUCE, exchange.handshake)
+        if exchange.is_local:
+            try:
+                self.memory = ClientMemory(exchange.call(SHARE_MEMORY, Empty(), self._timeout_s))
+            except RequestTimeout:
+                raise
+            except (OSError, ValueError, StorageError) as error:
+                log.debug("Failed to share memory with the server, so batches go through the socket: %s", error)
         return exchange
 
 

@@ -15,9 +15,8 @@ from typing import TypeVar
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.metadata import MetadataResponse, TopicInfo
-from rayqueue.protocol.messages.produce import InitProducerIdResponse
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import INIT_PRODUCER_ID, InitProducerIdResponse, MetadataResponse, TopicInfo
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -89,7 +88,7 @@ class Metadata:
             ) from error.__cause__
 
     def _new_producer_id(self, timeout_s: float | None = None) -> InitProducerIdResponse:
-        return self._cluster.call_broker("init_producer_id", Empty(), InitProducerIdResponse, timeout_s)
+        return self._cluster.call_broker(INIT_PRODUCER_ID, Empty(), timeout_s)
 
     # --- soon, in the background -----------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from rayqueue.client.producer.encoding.rows import RowChecker
 from rayqueue.client.producer.encoding.tables import as_table, check_sizes, fit_table
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema
 
 PartitionFunction = Callable[[bytes | None, int], int]

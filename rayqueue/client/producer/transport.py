@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from rayqueue.channels.shared_memory import ClientMemory
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.producer.buffer import Buffer
 from rayqueue.client.producer.core.delivery import Delivery
@@ -36,8 +35,8 @@ from rayqueue.client.producer.send_guard import SendGuard
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.messages.metadata import MetadataResponse, TopicInfo
-from rayqueue.protocol.messages.produce import InitProducerIdResponse
+from rayqueue.net.shared_memory import ClientMemory
+from rayqueue.protocol.controller import InitProducerIdResponse, MetadataResponse, TopicInfo
 from rayqueue.validation import validate
 
 log = logging.getLogger("rayqueue.producer")

@@ -18,8 +18,8 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
     AlterPartitionsResponse,

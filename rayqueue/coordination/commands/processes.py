@@ -20,8 +20,8 @@ from rayqueue.coordination.records import (
 from rayqueue.coordination.state import ClusterState
 from rayqueue.coordination.unclean import after_clean_start, after_unclean_start, with_log_end
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced, StorageError
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.processes import (
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
     AllocateProducerIds,
     ProducerIdBlock,
     RegisterBroker,

@@ -16,7 +16,7 @@ from rayqueue.errors import (
     NotEnoughReplicas,
     RayQueueError,
 )
-from rayqueue.protocol.messages.partitions import Reassignment, ReassignPartitionsRequest, ReassignPartitionsResponse
+from rayqueue.protocol.controller import Reassignment, ReassignPartitionsRequest, ReassignPartitionsResponse
 
 
 def reassign_partitions(state: ClusterState, request: ReassignPartitionsRequest, _: Surroundings) -> Result:

@@ -10,9 +10,9 @@ from rayqueue.coordination.commands import partitions, processes, reassignment, 
 from rayqueue.coordination.commands.result import Result, Surroundings
 from rayqueue.coordination.image import BROKER, COORDINATOR, GROUPS, MetadataImage
 from rayqueue.coordination.state import ClusterState
-from rayqueue.protocol.messages import partitions as of_partitions
-from rayqueue.protocol.messages import processes as of_processes
-from rayqueue.protocol.messages import topics as of_topics
+from rayqueue.protocol import controller as of_partitions
+from rayqueue.protocol import controller as of_processes
+from rayqueue.protocol import controller as of_topics
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.controller import (
     AlterConfigRequest,
     CreateGroupsTopic,
     CreatePartitionsRequest,

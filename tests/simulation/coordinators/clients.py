@@ -10,9 +10,16 @@ from typing import Any
 from rayqueue.coordination.events import Call
 from rayqueue.coordination.node_events import Answer
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse
-from rayqueue.protocol.messages.processes import AllocateProducerIds, ProducerIdBlock
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, NamedError, TopicSpec, TopicsResponse
+from rayqueue.protocol.controller import (
+    AllocateProducerIds,
+    CreateTopicsRequest,
+    MetadataRequest,
+    MetadataResponse,
+    NamedError,
+    ProducerIdBlock,
+    TopicSpec,
+    TopicsResponse,
+)
 from rayqueue.testing.simulation.scheduler import Scheduler
 from tests.simulation.coordinators.node import Coordinator
 

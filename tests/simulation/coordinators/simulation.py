@@ -15,7 +15,7 @@ from rayqueue.coordination.machine import FormatCluster
 from rayqueue.coordination.quorum.config import QuorumConfig
 from rayqueue.coordination.quorum.events import PeerLost
 from rayqueue.coordination.quorum.messages import Membership, Voter, first_entries
-from rayqueue.protocol.messages.processes import RegisterBroker, RegisterCoordinator, RegisterReplicaActor
+from rayqueue.protocol.controller import RegisterBroker, RegisterCoordinator, RegisterReplicaActor
 from rayqueue.testing.simulation.nemesis import Nemesis
 from rayqueue.testing.simulation.network import Network, between
 from rayqueue.testing.simulation.scheduler import Scheduler

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from rayqueue.groups.machine import ShardMachine
 from rayqueue.groups.records import Encoded, Offset, OffsetKey, decode_record
 from rayqueue.groups.state import ShardState
-from rayqueue.protocol.messages.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
+from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
 
 if TYPE_CHECKING:
     from tests.simulation.groups.member import SimulatedMember

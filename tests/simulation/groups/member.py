@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from rayqueue.client.groups.core.effects import Connect, Find, HangUp, Member, Say, Tell
 from rayqueue.client.groups.core.member import MemberMachine
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     CommittedOffset,
     GroupHeartbeatResponse,
     GroupPartition,

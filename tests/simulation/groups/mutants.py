@@ -10,7 +10,7 @@ from rayqueue.groups.exchanges import Exchanges
 from rayqueue.groups.machine import ShardMachine
 from rayqueue.groups.records import Record
 from rayqueue.groups.state import GroupState, Holding
-from rayqueue.protocol.messages.groups import GroupHeartbeat
+from rayqueue.protocol.groups import GroupHeartbeat
 from tests.simulation.planting import Mutants
 
 _reconciled = reconcile.reconciled

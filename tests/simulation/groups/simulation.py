@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from rayqueue.groups.state import GroupState
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 from rayqueue.testing.simulation.nemesis import Nemesis
 from tests.simulation.groups.faults import Faults, come_back, restart
 from tests.simulation.groups.member import SimulatedMember

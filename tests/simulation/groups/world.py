@@ -10,7 +10,7 @@ from typing import Any
 from rayqueue.errors import GroupCoordinatorNotAvailable
 from rayqueue.groups.config import GroupConfig
 from rayqueue.groups.events import TopicFacts
-from rayqueue.protocol.messages.groups import GroupCoordinatorAddress
+from rayqueue.protocol.groups import GroupCoordinatorAddress
 from rayqueue.testing.simulation.network import Network
 from rayqueue.testing.simulation.scheduler import Scheduler
 from rayqueue.testing.simulation.trace import Trace

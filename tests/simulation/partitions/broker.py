@@ -9,7 +9,7 @@ import msgspec
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.state import ClusterState
-from rayqueue.protocol.messages.watch import BEAT_INTERVAL_MS
+from rayqueue.protocol.controller import BEAT_INTERVAL_MS
 from rayqueue.replication import events as ev
 from rayqueue.testing.simulation.clock import Clock
 from rayqueue.testing.simulation.process import Process

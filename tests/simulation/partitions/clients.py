@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rayqueue.protocol.batch_header import NO_PRODUCER
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.replication import events as ev
 from tests.simulation.partitions.broker import Request
 

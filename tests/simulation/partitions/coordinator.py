@@ -37,15 +37,19 @@ from rayqueue.coordination.image import MetadataImage, state_records
 from rayqueue.coordination.machine import CoordinatorMachine, FormatCluster
 from rayqueue.coordination.records import PartitionRecord, Record
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
     AlterPartitionsResponse,
+    CreateTopicsRequest,
+    LogEnd,
+    RegisterBroker,
+    RegisterReplicaActor,
+    ReportLogEnds,
     Resignation,
     ResignRequest,
+    TopicSpec,
 )
-from rayqueue.protocol.messages.processes import LogEnd, RegisterBroker, RegisterReplicaActor, ReportLogEnds
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicSpec
 from rayqueue.replication import events as ev
 from rayqueue.testing.simulation.clock import Clock
 from rayqueue.testing.simulation.process import Process

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, TypeVar
 
-from rayqueue.channels.addresses import parse_addresses
-from rayqueue.channels.data_channel import DataChannel, Exchange
-from rayqueue.channels.flight_channel import Channel
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello
+from rayqueue.actors.legacy import DataChannel as Channel
 from rayqueue.errors import NotGroupCoordinator, RayQueueError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.groups import (
+from rayqueue.net.addresses import parse_addresses
+from rayqueue.protocol.groups import (
     CommittedOffset,
     DescribeGroupRequest,
     DescribeGroupResponse,
@@ -28,7 +28,6 @@ from rayqueue.protocol.messages.groups import (
     OffsetFetchRequest,
     OffsetFetchResponse,
 )
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Hello
 
 T = TypeVar("T")
 
@@ -69,7 +68,7 @@ class GroupClient:
             except RayQueueError as error:
                 failed = error
             finally:
-                channel.close()
+                pass
         assert failed is not None
         raise failed
 

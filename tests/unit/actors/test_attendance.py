@@ -7,18 +7,16 @@ from collections.abc import Iterator
 
 import pytest
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.coordination.attendance import Attendance
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, ServerExchange
 from rayqueue.actors.metadata import attending
 from rayqueue.actors.metadata.attending import Attending
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.follower import MetadataFollower
-from rayqueue.actors.servers.data_server import DataServer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.coordination.sessions import ACTOR_SESSION_MS
 from rayqueue.errors import NotController
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
-from rayqueue.protocol.messages.watch import MetadataBatch
+from rayqueue.protocol.controller import MetadataBatch
 from rayqueue.testing import wait_until
 
 WAIT_S = 20.0

@@ -21,8 +21,7 @@ from rayqueue.coordination.quorum.config import QuorumConfig
 from rayqueue.coordination.quorum.messages import AppendRequest, Membership, Voter, first_entries
 from rayqueue.coordination.sessions import BROKER_SESSION_MS
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.processes import RegisterBroker, RegisterCoordinator, RegisterReplicaActor
+from rayqueue.protocol.controller import MetadataRequest, RegisterBroker, RegisterCoordinator, RegisterReplicaActor
 from rayqueue.storage.files import OsFiles
 
 ME, OTHER = Voter(0, "x"), Voter(1, "x")

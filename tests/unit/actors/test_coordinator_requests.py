@@ -13,8 +13,8 @@ from rayqueue.actors.replication.assignments import resignation
 from rayqueue.actors.replication.coordinator_requests import CoordinatorRequests
 from rayqueue.coordination.records import PartitionRecord
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.partitions import AlterPartitionsResponse, Resignation
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import AlterPartitionsResponse, Resignation
 from rayqueue.replication import events as ev
 
 WAIT_S = 10.0

@@ -16,7 +16,7 @@ from rayqueue.errors import CorruptRecord, InvalidTopic
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.index_entries import pack_entry
 from rayqueue.protocol.ipc import build_header, split_message, wire_crc
-from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.small_batches import WRITE_RECORDS_MAX
 

@@ -9,7 +9,7 @@ from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.records import decode_record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.groups.events import TopicFacts
-from rayqueue.protocol.messages.topics import CreateGroupsTopic, CreatePartitionsRequest, DeleteTopicsRequest
+from rayqueue.protocol.controller import CreateGroupsTopic, CreatePartitionsRequest, DeleteTopicsRequest
 from tests.unit.coordination.harness import Harness
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from rayqueue.actors import legacy as codec
 from rayqueue.actors.groups import group_stream
 from rayqueue.actors.groups.group_stream import UNANSWERED_MAX, UNREAD_MAX, GroupStream, Heartbeat, StreamEnded
 from rayqueue.config.broker import BROKER_SETTINGS
 from rayqueue.errors import ProtocolError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.groups import GroupHeartbeat, GroupHeartbeatResponse, GroupPartition
+from rayqueue.protocol.groups import GroupHeartbeat, GroupHeartbeatResponse, GroupPartition
 from rayqueue.testing import wait_until
 
 WAIT_S = 20.0

@@ -16,7 +16,7 @@ from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.actors.replication.replica_host import ReplicaHost
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced
-from rayqueue.protocol.messages.processes import RegisterBroker, RegisterGroupActor, RegisterReplicaActor
+from rayqueue.protocol.controller import RegisterBroker, RegisterGroupActor, RegisterReplicaActor
 from rayqueue.testing import wait_until
 from rayqueue.testing.inprocess import HOST, InProcessCluster
 from tests.unit.actors.group_client import GroupClient

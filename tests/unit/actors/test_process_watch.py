@@ -13,14 +13,13 @@ from typing import Any
 
 import pytest
 
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, typed
 from rayqueue.actors.processes import lock_holder, process_watch
 from rayqueue.actors.processes.directory_lock import DirectoryLock
 from rayqueue.actors.processes.lock_holder import Holder, holder_of, is_stopped, kill
 from rayqueue.actors.processes.process_watch import ProcessWatch
-from rayqueue.actors.servers.calls import typed
-from rayqueue.actors.servers.data_server import DataServer
 from rayqueue.coordination.records import GroupActorRecord
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Empty, Identity
+from rayqueue.protocol.api import Empty
 from rayqueue.testing import wait_until
 
 WAIT_S = 20.0
@@ -30,9 +29,10 @@ HOST = "127.0.0.1"
 PROCESS = """
 import sys, threading
 from pathlib import Path
-from rayqueue.actors.servers.data_server import DataServer
+from rayqueue.actors.legacy import DataServer
 from rayqueue.actors.processes.directory_lock import DirectoryLock
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
+from rayqueue.actors.legacy import PROTOCOL_VERSION
+from rayqueue.actors.legacy import Identity
 
 lock = DirectoryLock(Path(sys.argv[1]))
 assert lock.try_acquire()

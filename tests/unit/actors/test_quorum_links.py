@@ -10,9 +10,8 @@ import pytest
 
 from rayqueue.actors.coordination import quorum_links
 from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_quorum
-from rayqueue.actors.servers.data_server import DataServer
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity
 from rayqueue.coordination.quorum.messages import AnyMessage, TransferRequest, Voter
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
 from rayqueue.testing import wait_until
 
 WAIT_S = 20.0

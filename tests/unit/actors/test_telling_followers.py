@@ -10,7 +10,7 @@ import pytest
 
 from rayqueue.actors.replication import replica_hands
 from rayqueue.actors.replication.replica_hands import WATERMARK_MS, ReplicaHands
-from rayqueue.protocol.messages.follow import FollowHello
+from rayqueue.protocol.replica import FollowHello
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from rayqueue.config.settings import Setting, Table, integer
 from rayqueue.config.topic import TOPIC_SETTINGS
 
 ROOT = Path(__file__).resolve().parents[3]
-CLIENTS = ("rayqueue/client/cluster_client.py", "rayqueue/channels/data_channel.py")
+CLIENTS = ("rayqueue/client/cluster_client.py",)
 # Each table, and where its settings have their effect: files, or directories with all that is below them.
 READERS: dict[str, tuple[Table, tuple[str, ...]]] = {
     "admin": (ADMIN_SETTINGS, (*CLIENTS, "rayqueue/admin.py", "rayqueue/client/admin")),
@@ -27,7 +27,7 @@ READERS: dict[str, tuple[Table, tuple[str, ...]]] = {
         TOPIC_SETTINGS,
         ("rayqueue/storage", "rayqueue/replication", "rayqueue/coordination", "rayqueue/client/producer"),
     ),
-    "broker": (BROKER_SETTINGS, ("actors", "rayqueue/coordination")),
+    "broker": (BROKER_SETTINGS, ("actors", "rayqueue/coordination", "rayqueue/replication")),
 }
 
 

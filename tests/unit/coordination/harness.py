@@ -28,8 +28,13 @@ from rayqueue.coordination.records import decode_record, encode_record
 from rayqueue.coordination.sessions import ACTOR_GRACE_MS
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.messages.processes import RegisterBroker, RegisterReplicaActor
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicSpec, TopicsResponse
+from rayqueue.protocol.controller import (
+    CreateTopicsRequest,
+    RegisterBroker,
+    RegisterReplicaActor,
+    TopicSpec,
+    TopicsResponse,
+)
 
 
 class FakeSchemas:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rayqueue.coordination.records import PartitionRecord
 from rayqueue.coordination.sessions import ACTOR_SESSION_MS
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
     Reassignment,

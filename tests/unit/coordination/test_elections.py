@@ -10,13 +10,13 @@ from rayqueue.coordination.events import Applied, Warn, WatchStarted
 from rayqueue.coordination.sessions import ACTOR_SESSION_MS
 from rayqueue.coordination.upkeep import STAYS_AFTER_MS, UNCLEAN_GRACE_MS
 from rayqueue.errors import ClusterMismatch
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
+    AlterConfigRequest,
     AlterPartition,
     AlterPartitionsRequest,
     ControlledShutdownRequest,
     ElectLeadersRequest,
 )
-from rayqueue.protocol.messages.topics import AlterConfigRequest
 from tests.unit.coordination.harness import Harness, create, spec
 from tests.unit.coordination.test_leadership import Cluster
 

@@ -8,19 +8,17 @@ from typing import Any
 
 import pytest
 
+from rayqueue.actors import legacy as codec
+from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, ServerExchange
 from rayqueue.actors.metadata.coordinator_addresses import CoordinatorAddresses
 from rayqueue.actors.metadata.follower import MetadataFollower
 from rayqueue.actors.processes.directory_files import kept_token
 from rayqueue.actors.processes.directory_lock import DirectoryLock
 from rayqueue.actors.processes.ports import bind_server
-from rayqueue.actors.servers.data_server import DataServer
-from rayqueue.actors.servers.exchange import ServerExchange
 from rayqueue.coordination.records import ClusterRecord, ProducerIdsRecord, Record, encode_record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import NotController, StorageError
-from rayqueue.protocol import codec
-from rayqueue.protocol.messages.hello import PROTOCOL_VERSION, Identity
-from rayqueue.protocol.messages.watch import MetadataBatch, WatchBeat, WatchRequest
+from rayqueue.protocol.controller import MetadataBatch, WatchBeat, WatchRequest
 
 WAIT_S = 20.0
 HOST = "127.0.0.1"

@@ -9,12 +9,12 @@ from rayqueue.coordination.events import WatchEnded, WatchStarted
 from rayqueue.coordination.image import GROUPS, MetadataImage
 from rayqueue.coordination.records import GroupActorRecord
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
-from rayqueue.protocol.messages.processes import RegisterGroupActor
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.controller import (
     AlterConfigRequest,
     CreateGroupsTopic,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
+    RegisterGroupActor,
     TopicsResponse,
 )
 from tests.unit.coordination.harness import Harness, create, dump, spec

@@ -10,12 +10,16 @@ import pytest
 from rayqueue.coordination.image import COORDINATOR, GROUPS, MetadataImage, state_records
 from rayqueue.coordination.records import Record, decode_record
 from rayqueue.errors import ClusterMismatch, CorruptRecord
-from rayqueue.protocol.messages.partitions import ControlledShutdownRequest, Reassignment, ReassignPartitionsRequest
-from rayqueue.protocol.messages.processes import AllocateProducerIds, RegisterCoordinator, RegisterGroupActor
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.controller import (
+    AllocateProducerIds,
     AlterConfigRequest,
+    ControlledShutdownRequest,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
+    Reassignment,
+    ReassignPartitionsRequest,
+    RegisterCoordinator,
+    RegisterGroupActor,
     TopicsResponse,
 )
 from tests.unit.coordination.harness import Harness, create, dump, spec

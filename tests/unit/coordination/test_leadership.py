@@ -11,8 +11,7 @@ from rayqueue.coordination.events import Append, Event, Stalled, Tick, WatchEnde
 from rayqueue.coordination.records import PartitionRecord
 from rayqueue.coordination.sessions import ACTOR_GRACE_MS, ACTOR_SESSION_MS
 from rayqueue.errors import ClusterMismatch
-from rayqueue.protocol.messages.partitions import AlterPartition, AlterPartitionsRequest, ElectLeadersRequest
-from rayqueue.protocol.messages.topics import AlterConfigRequest
+from rayqueue.protocol.controller import AlterConfigRequest, AlterPartition, AlterPartitionsRequest, ElectLeadersRequest
 from tests.unit.coordination.harness import Harness, create, spec
 
 

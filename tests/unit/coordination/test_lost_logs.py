@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rayqueue.coordination.events import WatchStarted
-from rayqueue.protocol.messages.partitions import Reassignment, ReassignPartitionsRequest
+from rayqueue.protocol.controller import Reassignment, ReassignPartitionsRequest
 from tests.unit.coordination.test_unclean import Machines
 
 

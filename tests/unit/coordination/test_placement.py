@@ -12,8 +12,12 @@ from rayqueue.coordination.placement import Placement
 from rayqueue.coordination.records import BrokerRecord, BrokerStateRecord, PartitionRecord, TopicRecord, decode_record
 from rayqueue.coordination.state import ClusterState
 from rayqueue.errors import InvalidReplicationFactor
-from rayqueue.protocol.messages.processes import AllocateProducerIds
-from rayqueue.protocol.messages.topics import AlterConfigRequest, CreatePartitionsRequest, DeleteTopicsRequest
+from rayqueue.protocol.controller import (
+    AllocateProducerIds,
+    AlterConfigRequest,
+    CreatePartitionsRequest,
+    DeleteTopicsRequest,
+)
 from tests.unit.coordination.harness import Harness, create, dump, spec
 
 # (node, pool size) of each broker

@@ -15,10 +15,16 @@ from rayqueue.errors import (
     ProtocolError,
     StorageError,
 )
-from rayqueue.protocol.messages.hello import Empty
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.processes import AllocateProducerIds, RegisterBroker, RegisterReplicaActor
-from rayqueue.protocol.messages.topics import AlterConfigRequest, DeleteTopicsRequest, NamedError
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
+    AllocateProducerIds,
+    AlterConfigRequest,
+    DeleteTopicsRequest,
+    MetadataRequest,
+    NamedError,
+    RegisterBroker,
+    RegisterReplicaActor,
+)
 from tests.unit.coordination.harness import Harness, create, dump, spec
 
 

@@ -9,9 +9,14 @@ import pytest
 from rayqueue.coordination.events import Append, Call
 from rayqueue.coordination.sessions import ACTOR_GRACE_MS, ACTOR_SESSION_MS, BROKER_SESSION_MS
 from rayqueue.errors import ClusterMismatch
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.partitions import ElectLeadersRequest, Reassignment, ReassignPartitionsRequest
-from rayqueue.protocol.messages.topics import AlterConfigRequest, DeleteTopicsRequest
+from rayqueue.protocol.controller import (
+    AlterConfigRequest,
+    DeleteTopicsRequest,
+    ElectLeadersRequest,
+    MetadataRequest,
+    Reassignment,
+    ReassignPartitionsRequest,
+)
 from tests.unit.coordination.moving import BROKERS, Moving
 
 EVENTS = ["lose", "start", "pass", "shrink", "grow", "grow", "reassign", "cancel", "restart", "prefer"]

@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.coordination.events import WatchStarted
 from rayqueue.coordination.upkeep import UNCLEAN_GRACE_MS
-from rayqueue.protocol.messages.partitions import ElectLeadersRequest, Resignation, ResignRequest
+from rayqueue.protocol.controller import ElectLeadersRequest, Resignation, ResignRequest
 from tests.unit.coordination.test_leadership import Cluster
 
 

@@ -12,9 +12,9 @@ import pytest
 
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
+from rayqueue.actors.legacy import DataChannel, Identity
+from rayqueue.actors.legacy import DataChannel as Channel
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
-from rayqueue.channels.data_channel import DataChannel
-from rayqueue.channels.flight_channel import Channel
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -23,11 +23,17 @@ from rayqueue.errors import (
     ProtocolError,
     StorageError,
 )
-from rayqueue.protocol.messages.hello import Empty, Identity
-from rayqueue.protocol.messages.metadata import MetadataRequest, MetadataResponse
-from rayqueue.protocol.messages.processes import AllocateProducerIds, ProducerIdBlock
-from rayqueue.protocol.messages.produce import InitProducerIdResponse
-from rayqueue.protocol.messages.topics import CreateTopicsRequest, TopicSpec, TopicsResponse
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
+    AllocateProducerIds,
+    CreateTopicsRequest,
+    InitProducerIdResponse,
+    MetadataRequest,
+    MetadataResponse,
+    ProducerIdBlock,
+    TopicSpec,
+    TopicsResponse,
+)
 from rayqueue.storage.files import AppendFile, OsFiles
 
 WAIT_S = 20.0
@@ -76,8 +82,6 @@ class Shells:
         return self.channels[-1]
 
     def close(self) -> None:
-        for channel in self.channels:
-            channel.close()
         for process in reversed(self._running):
             process.stop()
 

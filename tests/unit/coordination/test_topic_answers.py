@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.controller import (
     AlterConfigRequest,
     CreatePartitionsRequest,
     DeleteTopicsRequest,

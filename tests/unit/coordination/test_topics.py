@@ -9,11 +9,11 @@ from rayqueue.coordination.cluster_rules import check_cluster_config
 from rayqueue.coordination.events import Append, Call
 from rayqueue.coordination.records import PartitionRecord
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.messages.metadata import MetadataRequest
-from rayqueue.protocol.messages.topics import (
+from rayqueue.protocol.controller import (
     AlterConfigRequest,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
+    MetadataRequest,
     NamedError,
     TopicSpec,
 )

@@ -10,11 +10,13 @@ import pytest
 from rayqueue.coordination.events import WatchStarted
 from rayqueue.coordination.unclean import awaits_logs
 from rayqueue.errors import ClusterMismatch
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
+    LogEnd,
+    RegisterReplicaActor,
+    ReportLogEnds,
     Resignation,
     ResignRequest,
 )
-from rayqueue.protocol.messages.processes import LogEnd, RegisterReplicaActor, ReportLogEnds
 from tests.unit.coordination.test_leadership import Cluster
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.coordination.events import WatchStarted
 from rayqueue.coordination.unclean import awaits_logs
-from rayqueue.protocol.messages.partitions import (
+from rayqueue.protocol.controller import (
     ElectLeadersRequest,
     Reassignment,
     ReassignPartitionsRequest,

@@ -17,7 +17,7 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.data import routing
 from rayqueue.data.routing import Routing
-from rayqueue.protocol.messages.metadata import PartitionInfo, TopicInfo
+from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.murmur2 import partition_of
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from rayqueue.data.placement import ANYWHERE, place, replica_nodes
 from rayqueue.data.splitting import Measured, split
 from rayqueue.data.topic_range import TopicRange
-from rayqueue.protocol.messages.metadata import BrokerInfo, PartitionInfo
+from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 
 
 def measured(partition: int, start: int, batches: list[tuple[int, int, int]]) -> Measured:

@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.data.write_ids import TASK_BITS, WRITE_BITS, named_producer, producers_of, task_producer
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
 
 LAST_WRITE, LAST_TASK = (1 << WRITE_BITS) - 1, (1 << TASK_BITS) - 1
 

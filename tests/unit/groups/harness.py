@@ -11,7 +11,7 @@ from rayqueue.groups.config import GroupConfig
 from rayqueue.groups.machine import ShardMachine
 from rayqueue.groups.records import BarrierKey, Encoded, decode_record, owner_record
 from rayqueue.groups.state import ShardState
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     AssignedTopic,
     CommittedOffset,
     GroupHeartbeat,

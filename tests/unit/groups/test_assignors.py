@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rayqueue.groups.assignors import Assignment, Subscriber, Topics, assign_ranges
 from rayqueue.groups.events import TopicFacts
 from rayqueue.groups.uniform import assign_uniformly
-from rayqueue.protocol.messages.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition
 from tests.unit.groups.harness import facts, topic_id
 
 NAMES = ("t0", "t1", "t2", "t3")

@@ -7,7 +7,7 @@ import pytest
 from rayqueue.errors import UnknownMember
 from rayqueue.groups.config import GroupConfig
 from rayqueue.groups.events import Closed
-from rayqueue.protocol.messages.groups import DescribeGroupRequest, GroupHeartbeat
+from rayqueue.protocol.groups import DescribeGroupRequest, GroupHeartbeat
 from tests.unit.groups.harness import AT_ONCE, Member, Shard, calm, flat, topic_id
 
 

@@ -8,7 +8,7 @@ from rayqueue.errors import GroupNotEmpty, GroupNotFound, InvalidGroup, StaleMem
 from rayqueue.groups.config import GroupConfig
 from rayqueue.groups.events import Topics
 from rayqueue.groups.upkeep import FORGET_MAX
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,

@@ -8,7 +8,7 @@ from rayqueue.errors import CorruptRecord, NotGroupCoordinator, ProtocolError
 from rayqueue.groups import events as ev
 from rayqueue.groups.machine import ShardMachine
 from rayqueue.groups.records import decode_record
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     DescribeGroupRequest,
     GroupHeartbeat,
     GroupHeartbeatResponse,

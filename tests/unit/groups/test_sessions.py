@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rayqueue.groups.config import GroupConfig
-from rayqueue.protocol.messages.groups import DescribeGroupRequest
+from rayqueue.protocol.groups import DescribeGroupRequest
 from tests.unit.groups.harness import Member, Shard, calm
 
 SHORT = {"session_timeout_ms": 6_000}

@@ -11,7 +11,7 @@ from typing import Any
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.replication import events as ev
 from rayqueue.replication.follower import Follower
 from rayqueue.replication.leader import Leader

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.batch_header import LOG_APPEND_TIME, BatchHeader
-from rayqueue.protocol.messages.produce import GROUP_PRODUCER_BASE, ProduceBatch
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.replication import events as ev
 from rayqueue.replication.leader_epochs import LeaderEpochs
 from rayqueue.replication.log_facts import LogFacts

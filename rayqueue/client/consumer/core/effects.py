@@ -6,9 +6,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from rayqueue.client.consumer.core.cursor import Cursor
-from rayqueue.protocol.messages.fetch import FetchRequest
-from rayqueue.protocol.messages.logs import OffsetQuery
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FetchRequest, OffsetQuery
 
 
 class Limits(NamedTuple):

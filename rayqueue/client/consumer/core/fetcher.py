@@ -31,9 +31,8 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_wire,
 )
-from rayqueue.protocol.messages.fetch import PING, FetchPart
-from rayqueue.protocol.messages.logs import OffsetAnswer
-from rayqueue.protocol.messages.metadata import Endpoint, TopicInfo
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.replica import PING, FetchPart, OffsetAnswer
 
 # A position that the group's code finds out: the machine looks nothing up, and waits until the cursor is moved.
 COMMITTED = "committed"

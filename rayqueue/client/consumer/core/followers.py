@@ -17,7 +17,7 @@ from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import Limits
 from rayqueue.client.consumer.core.leaders import Leaders
 from rayqueue.client.consumer.core.streams import Stream
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
 
 ASK_MS = 300  # a follower that is read from is asked so often whether it lives
 SILENT_MS = 1_000  # one that does not answer for so long is left

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rayqueue.errors import RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.messages.metadata import Endpoint, TopicInfo
+from rayqueue.protocol.controller import Endpoint, TopicInfo
 
 
 def may_pass(error: RayQueueError) -> bool:

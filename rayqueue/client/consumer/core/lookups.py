@@ -8,8 +8,8 @@ from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import LookUp
 from rayqueue.client.consumer.core.leaders import may_pass
 from rayqueue.errors import RayQueueError, from_wire
-from rayqueue.protocol.messages.logs import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, OffsetAnswer, OffsetQuery
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, OffsetAnswer, OffsetQuery
 
 _QUERIES = {
     "earliest": (EARLIEST_TIMESTAMP,),

@@ -16,8 +16,8 @@ from rayqueue.client.consumer.core.followers import Followers
 from rayqueue.client.consumer.core.leaders import Leaders
 from rayqueue.client.consumer.core.streams import SILENCE_MAX_MS, SILENCE_MS, Stream
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, RayQueueError
-from rayqueue.protocol.messages.fetch import FetchPartition, FetchRequest
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FetchPartition, FetchRequest
 
 # In every failover a new process answers at the leader's address before the metadata names it, and refuses: that is
 # worth a warning only after so many attempts, which take some three seconds by default.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from rayqueue.client.consumer.core.credits import CreditWindow
 from rayqueue.client.consumer.core.cursor import Cursor
-from rayqueue.protocol.messages.fetch import FetchPartition
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FetchPartition
 
 # A stream without news for so long may be that of a process that hangs, or of a node that is lost: the metadata tells
 # whether another one leads by now. An idle one is asked about ever less often, until it is each SILENCE_MAX_MS.

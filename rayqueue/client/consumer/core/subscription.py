@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.messages.metadata import TopicInfo
+from rayqueue.protocol.controller import TopicInfo
 
 
 class Subscription:

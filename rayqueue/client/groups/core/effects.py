@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple
 
-from rayqueue.protocol.messages.groups import GroupCoordinatorAddress, GroupHeartbeat, GroupPartition
+from rayqueue.protocol.groups import GroupCoordinatorAddress, GroupHeartbeat, GroupPartition
 
 
 class Member(NamedTuple):

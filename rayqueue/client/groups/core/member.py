@@ -59,7 +59,7 @@ from rayqueue.errors import (
     UnsupportedAssignor,
     from_wire,
 )
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from rayqueue.client.groups.core.effects import Changes, Effect, Link, Member, Phase, Tell
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.groups import JOIN_EPOCH, GroupPartition
+from rayqueue.protocol.groups import JOIN_EPOCH, GroupPartition
 
 
 class MemberState:

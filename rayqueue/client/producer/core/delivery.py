@@ -40,7 +40,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.produce import ProduceRequest
+from rayqueue.protocol.replica import ProduceRequest
 
 # Errors that mean our metadata is old: refresh it and retry. Only metadata tells whether a topic is really gone.
 _STALE = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from rayqueue.client.producer.core.lanes import Batch
 from rayqueue.client.producer.core.sequences import Identity
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.messages.produce import ProduceRequest
+from rayqueue.protocol.replica import ProduceRequest
 
 
 class DeliverySettings(NamedTuple):

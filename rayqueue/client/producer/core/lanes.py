@@ -21,7 +21,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from rayqueue.client.producer.core.sequences import UNSTAMPED, Sequences, Stamp
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 
 WAITING, IN_FLIGHT, DONE = 0, 1, 2
 

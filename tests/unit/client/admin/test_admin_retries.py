@@ -8,22 +8,22 @@ from typing import Any
 import pytest
 
 from rayqueue.admin import AdminClient
-from rayqueue.channels.data_channel import DataChannel
 from rayqueue.errors import BrokerNotAvailable, InvalidPartitions, TopicAlreadyExists
+from rayqueue.net.blocking import BlockingClient
 from rayqueue.testing.inprocess import InProcessCluster
 
 
 def test_a_change_whose_answer_was_lost_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    to_lose, call = {"create_topics", "create_partitions"}, DataChannel.call
+    to_lose, call = {"CreateTopics", "CreatePartitions"}, BlockingClient.call
 
-    def losing(channel: DataChannel, action: str, *rest: Any, **named: Any) -> Any:
-        answer = call(channel, action, *rest, **named)
-        if action in to_lose:
-            to_lose.remove(action)
+    def losing(channel: BlockingClient, api: Any, *rest: Any, **named: Any) -> Any:
+        answer = call(channel, api, *rest, **named)
+        if api.name in to_lose:
+            to_lose.remove(api.name)
             raise BrokerNotAvailable("the connection broke")
         return answer
 
-    monkeypatch.setattr(DataChannel, "call", losing)
+    monkeypatch.setattr(BlockingClient, "call", losing)
     with InProcessCluster(tmp_path, brokers=1) as cluster, AdminClient(cluster.bootstrap_servers) as admin:
         admin.create_topic("a")
         admin.create_partitions("a", 2)

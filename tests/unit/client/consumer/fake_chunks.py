@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.protocol.messages.metadata import Endpoint, PartitionInfo, TopicInfo
+from rayqueue.protocol.controller import Endpoint, PartitionInfo, TopicInfo
 
 TOPIC_ID = b"t" * 16
 

@@ -6,9 +6,8 @@ from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Limits, LookUp, Open, Refresh, Send, Warn
 from rayqueue.client.consumer.core.fetcher import Fetcher
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.protocol.messages.fetch import FetchPart, FetchPartition
-from rayqueue.protocol.messages.logs import OffsetAnswer
-from rayqueue.protocol.messages.metadata import Endpoint, TopicInfo
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.replica import FetchPart, FetchPartition, OffsetAnswer
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 
 

@@ -15,8 +15,8 @@ from rayqueue.client.consumer.tables import Stretch, TableBuilder
 from rayqueue.errors import CorruptRecord, SchemaMismatch
 from rayqueue.protocol import batches, ipc
 from rayqueue.protocol.batch_header import CONTROL_BATCH, LOG_APPEND_TIME, BatchHeader
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.index_entries import pack_entry, unpack_entries
-from rayqueue.protocol.messages.metadata import TopicInfo
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 
 LAYOUT = TopicLayout(TopicInfo("t", b"t" * 16, b"", False, "", {}, []))

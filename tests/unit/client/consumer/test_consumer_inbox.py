@@ -8,15 +8,14 @@ import threading
 import pyarrow as pa
 import pytest
 
-from rayqueue.channels.data_channel import Exchange
-from rayqueue.channels.framed_socket import FramedSocket
 from rayqueue.client.consumer.fetch_link import FRAMES_MAX, FetchLink
 from rayqueue.client.consumer.inbox import Closed, Event, Inbox, MetadataCame, Received
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.protocol import codec
-from rayqueue.protocol.frames import pack_head
-from rayqueue.protocol.messages.fetch import FetchPart, FetchRequest, FetchResponse
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.net.blocking import BlockingConnection
+from rayqueue.net.framing import response_frame
+from rayqueue.protocol.api import decoder, encode
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import FetchPart, FetchRequest, FetchResponse
 
 HERE = Endpoint(0, "h", 1, "i")
 WAIT_S = 5.0
@@ -37,15 +36,17 @@ def told(event: object) -> dict[int, int]:
     return {part.subscription: part.high_watermark for part in event.response.parts}
 
 
-def stream_and_server(inbox: Inbox | None = None) -> tuple[FramedSocket, FetchLink]:
+def stream_and_server(inbox: Inbox | None = None) -> tuple[socket.socket, FetchLink]:
     """An open stream, and the socket it is read from."""
     ours, theirs = socket.socketpair()
     stream = FetchLink.__new__(FetchLink)
     stream.endpoint, stream.unread, stream._closed = Endpoint(0, "here", ours.fileno(), "incarnation"), False, False
     stream._lock, stream._inbox = threading.Lock(), Inbox() if inbox is None else inbox
-    stream._exchange = Exchange(FramedSocket(ours, 1 << 20), "here")
-    stream._decode = codec.decoder(FetchResponse).decode
-    return FramedSocket(theirs, 1 << 20), stream
+    stream._exchange = BlockingConnection(ours, "here")
+    stream._exchange._max_frame_bytes = 1 << 20
+    stream._decode = decoder(FetchResponse).decode
+    stream._checked_paths = {""}
+    return theirs, stream
 
 
 def test_news_without_data_is_joined_so_that_the_inbox_stays_small() -> None:
@@ -101,7 +102,7 @@ def test_all_that_one_receive_brought_is_read_before_anybody_sleeps() -> None:
     inbox.watch(stream)
     last = 3 * FRAMES_MAX + 8
     for high in range(1, last + 1):
-        server.send(pack_head(codec.encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
+        server.sendall(*response_frame(1, encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
     newest = looks = 0
     while newest < last and looks < 10:
         inbox.wait(0.01)
@@ -120,17 +121,17 @@ def test_a_server_that_stops_in_the_middle_of_a_message_does_not_hold_up_the_oth
         inbox.watch(stream)
     part = FetchPart(1, 9, 0, 0, entries=b"e")
     rows = [pa.py_buffer(bytes(200_000))]
-    whole = pack_head(codec.encode(FetchResponse([part])), rows) + bytes(200_000)
-    stopped.send(whole[:100_000])
+    whole = b"".join(response_frame(1, encode(FetchResponse([part])), rows))
+    stopped.sendall(whole[:100_000])
     for high in range(1, 20):
-        server.send(pack_head(codec.encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
+        server.sendall(*response_frame(1, encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
         inbox.wait(WAIT_S)
         events = inbox.take()
         while not events:  # the wait was ended by what came of the first
             inbox.wait(WAIT_S)
             events = inbox.take()
         assert [(event.stream, told(event)) for event in events if isinstance(event, Received)] == [(second, {1: high})]
-    stopped.send(whole[100_000:])
+    stopped.sendall(whole[100_000:])
     while not (events := inbox.take()):
         inbox.wait(WAIT_S)
     (event,) = events
@@ -148,20 +149,19 @@ def test_a_request_that_was_interrupted_ends_its_stream(monkeypatch: pytest.Monk
     """Half a request may have gone: nothing may follow it on that connection."""
     server, stream = stream_and_server()
     stream._inbox.watch(stream)
-    send_some = FramedSocket.send_some
 
-    def interrupted(self: FramedSocket, views: list[memoryview], wait: bool = True) -> list[memoryview]:
+    def interrupted(self: BlockingConnection, pieces: list[bytes]) -> None:
         if part_sent:
-            send_some(self, [views[0][:10]], wait)
+            self._socket.sendall(pieces[0][:10])
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(FramedSocket, "send_some", interrupted)
+        patch.setattr(BlockingConnection, "_send_frame", interrupted)
         with pytest.raises(KeyboardInterrupt):
             stream.send(FetchRequest([], [], 1))
     (event,) = stream._inbox.take()
     assert isinstance(event, Closed)
     assert (event.stream, type(event.error)) == (stream, BrokerNotAvailable)
-    assert server.receive() is None, "the server hears of the end"
+    assert len(server.recv(100, socket.MSG_WAITALL)) == 10 * part_sent  # The call returns at the end of the stream.
     stream._inbox.close()
     server.close()

@@ -7,18 +7,17 @@ from types import CodeType
 
 import pytest
 
-from rayqueue.channels.data_channel import Exchange
-from rayqueue.channels.framed_socket import FramedSocket
 from rayqueue.client.consumer.engine import Engine
 from rayqueue.client.consumer.fetch_link import FetchLink
 from rayqueue.client.consumer.inbox import Inbox
 from rayqueue.client.consumer.reader import Reader
 from rayqueue.consumer import Consumer
+from rayqueue.net.blocking import BlockingConnection
 from rayqueue.testing.inprocess import InProcessCluster
 from tests.acceptance.support import Env
 from tests.interrupting import Interrupter, codes_of
 
-STREAMS = codes_of(Inbox, FetchLink, FramedSocket, Exchange)
+STREAMS = codes_of(Inbox, FetchLink, BlockingConnection)
 HANDING_OUT = codes_of(Engine, Reader)
 COUNT = 12
 WAIT_S = 5.0

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from rayqueue.channels.locality import may_be_here
 from rayqueue.client.consumer.core.effects import Close, Open, Send
 from rayqueue.client.consumer.core.followers import AGAIN_MS, ASK_MS, SILENT_MS
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.protocol.messages.fetch import PING, FetchPart, FetchPartition
-from rayqueue.protocol.messages.metadata import Endpoint
+from rayqueue.net.addresses import may_be_here
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import PING, FetchPart, FetchPartition
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 from tests.unit.client.consumer.fake_leader import Bench
 

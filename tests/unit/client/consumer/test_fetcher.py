@@ -17,8 +17,7 @@ from rayqueue.errors import (
     ProtocolError,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.messages.fetch import FetchPart
-from rayqueue.protocol.messages.logs import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, OffsetAnswer
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, FetchPart, OffsetAnswer
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 from tests.unit.client.consumer.fake_leader import Bench, Open, Refresh, Send, kinds
 

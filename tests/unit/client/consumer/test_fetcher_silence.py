@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.protocol.messages.fetch import FetchPart
+from rayqueue.protocol.replica import FetchPart
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 from tests.unit.client.consumer.fake_leader import Bench, kinds
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from rayqueue.client.groups.core.effects import Connect, Effect, Find, HangUp, Member, Say, Tell, Warn
 from rayqueue.client.groups.core.member import MemberMachine
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     AssignedTopic,
     GroupCoordinatorAddress,
     GroupHeartbeat,

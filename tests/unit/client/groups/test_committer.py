@@ -11,7 +11,7 @@ from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.groups.auto_commit import AutoCommit
 from rayqueue.client.groups.committer import Committer, Standing
 from rayqueue.errors import GroupCoordinatorNotAvailable, PartitionNotOwned, RayQueueError, RequestTimeout
-from rayqueue.protocol.messages.groups import (
+from rayqueue.protocol.groups import (
     CommittedOffset,
     GroupPartition,
     OffsetCommitRequest,
@@ -39,7 +39,7 @@ class FakeCalls:
         self.errors: list[str | list[str] | RayQueueError] = []
         self.closed = False
 
-    def call(self, action: str, request: Any, reply: Any, timeout_s: float) -> Any:
+    def call(self, api: Any, request: Any, timeout_s: float) -> Any:
         self.asked.append(request)
         self.reached.release()
         assert self.gate.wait(WAIT_S)

@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.client.groups.core.effects import Phase
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, FencedInstance, GroupCoordinatorNotAvailable
-from rayqueue.protocol.messages.groups import JOIN_EPOCH, LEAVE_EPOCH, LEAVE_STATIC_EPOCH, GroupCoordinatorAddress
+from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, LEAVE_STATIC_EPOCH, GroupCoordinatorAddress
 from tests.unit.client.groups.member_rig import Rig, Warn, part
 
 

@@ -20,7 +20,7 @@ from rayqueue.groups.events import (
     Topics,
 )
 from rayqueue.groups.machine import ShardMachine
-from rayqueue.protocol.messages.groups import GroupCoordinatorAddress, GroupPartition
+from rayqueue.protocol.groups import GroupCoordinatorAddress, GroupPartition
 
 TOPIC = b"t" * 16
 PARTITIONS = 6

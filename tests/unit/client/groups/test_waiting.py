@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from rayqueue.client.groups.watch import WaitingWatch, why_nothing
-from rayqueue.protocol.messages.groups import AssignedTopic, DescribeGroupResponse, MemberDescription
+from rayqueue.protocol.groups import AssignedTopic, DescribeGroupResponse, MemberDescription
 from tests.unit.client.groups.member_rig import Rig, part
 
 

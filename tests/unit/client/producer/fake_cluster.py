@@ -15,8 +15,13 @@ from rayqueue.client.producer import pipeline as pipeline_module
 from rayqueue.client.producer import transport as transport_module
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError, UnknownTopicOrPartition
 from rayqueue.producer import Producer
-from rayqueue.protocol.messages.metadata import MetadataResponse, PartitionInfo, TopicInfo
-from rayqueue.protocol.messages.produce import InitProducerIdResponse, ProduceRequest
+from rayqueue.protocol.controller import (
+    InitProducerIdResponse,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+from rayqueue.protocol.replica import ProduceRequest
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
 
 WAIT_S = 20.0
@@ -112,8 +117,8 @@ class FakeCluster:
     def is_outdated(self, answer: MetadataResponse) -> bool:
         return answer.index < 1
 
-    def call_broker(self, action: str, request: Any, reply: Any, timeout_s: float | None = None) -> Any:
-        assert action == "init_producer_id"
+    def call_broker(self, api: Any, request: Any, timeout_s: float | None = None) -> Any:
+        assert api.name == "InitProducerId"
         self.ids += 1
         return InitProducerIdResponse(self.ids, 0)
 

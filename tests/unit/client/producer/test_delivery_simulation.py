@@ -33,7 +33,7 @@ from rayqueue.errors import (
     RecordTooLarge,
 )
 from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.replication.producer_state import ProducerStates
 
 NODES = ("A", "B")

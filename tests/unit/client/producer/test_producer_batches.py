@@ -21,8 +21,8 @@ from rayqueue.client.producer.future import Receipt, RecordFuture
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
+from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.ipc import split_message, wire_crc
-from rayqueue.protocol.messages.metadata import PartitionInfo, TopicInfo
 from rayqueue.protocol.murmur2 import partition_of
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, serialize_schema, typed_log_schema
 

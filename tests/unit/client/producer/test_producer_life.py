@@ -23,7 +23,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.producer import Producer
-from rayqueue.protocol.messages.metadata import MetadataResponse, PartitionInfo
+from rayqueue.protocol.controller import MetadataResponse, PartitionInfo
 from tests.forking import fork
 from tests.seen_by import seen_by
 from tests.unit.client.producer.fake_cluster import WAIT_S, FakeCluster, FakeLink, producing

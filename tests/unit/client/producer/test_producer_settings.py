@@ -24,11 +24,10 @@ from rayqueue.errors import (
     SerializationError,
 )
 from rayqueue.producer import Producer
-from rayqueue.protocol import codec
+from rayqueue.protocol.api import HandshakeResponse, Identity, encode
+from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.ipc import split_message
-from rayqueue.protocol.messages.hello import Welcome
-from rayqueue.protocol.messages.metadata import Endpoint
-from rayqueue.protocol.messages.produce import ProduceResponse, ProduceResult
+from rayqueue.protocol.replica import PRODUCE, ProduceResponse, ProduceResult
 from tests.unit.client.producer.fake_cluster import WAIT_S, FakeCluster, producing
 
 
@@ -349,11 +348,12 @@ def test_metadata_max_age_ms_asks_again_while_producing(cluster: FakeCluster, pa
 class _Exchange:
     """One that welcomes, answers once and ends."""
 
-    welcome = Welcome(1, "c", 0, "inc", 7, "", "")
+    is_local = False
+    handshake = HandshakeResponse(Identity("replica", "c", 0, "inc"), {PRODUCE.key: (0, 0)}, 7)
 
     def __init__(self) -> None:
         self.replies = [
-            codec.encode(ProduceResponse(1, [ProduceResult(5, -1), ProduceResult(-1, -1, "RecordTooLarge", "x")]))
+            encode(ProduceResponse(1, [ProduceResult(5, -1), ProduceResult(-1, -1, "RecordTooLarge", "x")]))
         ]
 
     def receive(self) -> tuple[bytes, list[Any]]:
@@ -368,12 +368,12 @@ def test_client_id_and_connection_timeout_reach_the_server() -> None:
     seen: list[Any] = []
 
     class Channels:
-        def data_channel(self, host: str, port: int) -> Any:
+        def channel(self, host: str, port: int) -> Any:
             seen.append((host, port))
             return self
 
-        def exchange(self, hello: Any, timeout_s: float) -> _Exchange:
-            seen.extend([hello, timeout_s])
+        def connect(self, timeout_s: float, **expected: Any) -> _Exchange:
+            seen.extend([expected, timeout_s])
             return _Exchange()
 
     class Listener:
@@ -391,7 +391,7 @@ def test_client_id_and_connection_timeout_reach_the_server() -> None:
     link.join(WAIT_S)
     address, hello, timeout_s, window, results, (opened, ended) = seen
     assert (address, timeout_s, window) == (("h", 9), 1.5, 7)
-    assert (hello.kind, hello.client_id, hello.incarnation, hello.broker_id) == ("produce", "billing", "inc", 3)
+    assert (hello["client_id"], hello["incarnation"], hello["broker_id"]) == ("billing", "inc", 3)
     assert results[0] == (5, -1, None)
     assert isinstance(results[1][2], RecordTooLarge)
     assert opened

@@ -18,7 +18,7 @@ from rayqueue.client.producer.pipeline import Pipeline
 from rayqueue.client.producer.sender import Sender
 from rayqueue.client.producer.transport import Transport
 from rayqueue.producer import Producer
-from rayqueue.protocol.messages.metadata import PartitionInfo
+from rayqueue.protocol.controller import PartitionInfo
 from rayqueue.testing import wait_until
 from tests.interrupting import Interrupter, codes_of
 from tests.unit.client.producer.fake_cluster import WAIT_S, FakeCluster, FakeLink, producing

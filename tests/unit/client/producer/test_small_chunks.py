@@ -26,9 +26,9 @@ from rayqueue.message import Message
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, CONTROL_BATCH, LOG_APPEND_TIME, SPARSE_BATCH, BatchHeader
 from rayqueue.protocol.batches import read_records
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.index_entries import pack_entry, unpack_entries
-from rayqueue.protocol.messages.metadata import TopicInfo
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.small_batches import BYTES_MAX, READ_RECORDS_MAX, WRITE_RECORDS_MAX, write_message
 from tests.unit.client.producer.test_producer_batches import make_chunk, make_topic, rows, values

@@ -1,8 +1,10 @@
-"""What members, clients and group coordinators say to each other (KIP-848's shape)."""
+"""The RPCs of group coordinators (KIP-848)."""
 
 from __future__ import annotations
 
 import msgspec
+
+from rayqueue.protocol.api import Api, Empty
 
 # GroupHeartbeat.member_epoch
 JOIN_EPOCH = 0  # to come in, or to come back after being fenced
@@ -235,3 +237,12 @@ class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
     port: int
     incarnation: str
     leader_epoch: int
+
+
+FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinator, GroupCoordinatorAddress)
+GROUP_HEARTBEAT = Api(10_301, "GroupHeartbeat", GroupHeartbeat, GroupHeartbeatResponse)
+OFFSET_COMMIT = Api(10_302, "OffsetCommit", OffsetCommitRequest, OffsetCommitResponse)
+OFFSET_FETCH = Api(10_303, "OffsetFetch", OffsetFetchRequest, OffsetFetchResponse)
+LIST_GROUPS = Api(10_304, "ListGroups", ListGroupsRequest, ListGroupsResponse)
+DESCRIBE_GROUP = Api(10_305, "DescribeGroup", DescribeGroupRequest, DescribeGroupResponse)
+DELETE_GROUP = Api(10_306, "DeleteGroup", DeleteGroupRequest, Empty)

@@ -21,8 +21,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from rayqueue.errors import ProtocolError
-from rayqueue.protocol.messages.hello import SharedMemory
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.protocol.replica import ProduceBatch, SharedMemory
 
 SIZE = 16 << 20  # what a connection may use; only pages that are used take memory
 BATCH_BYTES_MIN = 32 * 1024  # below, a copy through the socket is as cheap

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from rayqueue.channels.addresses import format_addresses, parse_addresses
 from rayqueue.client.admin.topics import describe_cluster
-from rayqueue.protocol.messages.metadata import MetadataResponse
+from rayqueue.net.addresses import format_addresses, parse_addresses
+from rayqueue.protocol.controller import MetadataResponse
 
 THREE = [("10.0.0.1", 9500), ("::1", 9501), ("name.example", 9502)]
 
 
 def test_what_is_written_can_be_read() -> None:
     assert parse_addresses(format_addresses(THREE)) == THREE
-    assert format_addresses(THREE).split(",")[1] == "grpc://[::1]:9501"
+    assert format_addresses(THREE).split(",")[1] == "[::1]:9501"
 
 
 def test_a_coordinator_is_named_so_that_clients_can_be_given_it() -> None:

@@ -11,12 +11,11 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from rayqueue.channels import shared_memory
-from rayqueue.channels.shared_memory import ClientMemory, ServerMemory
 from rayqueue.client.producer.batches import seal
 from rayqueue.errors import ProtocolError
-from rayqueue.protocol.messages.hello import SharedMemory
-from rayqueue.protocol.messages.produce import ProduceBatch
+from rayqueue.net import shared_memory
+from rayqueue.net.shared_memory import ClientMemory, ServerMemory
+from rayqueue.protocol.replica import ProduceBatch, SharedMemory
 
 SIZE = 1 << 20
 

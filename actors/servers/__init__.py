@@ -1,1 +1,0 @@
-"""Servers of both planes: who calls whom, and nothing of what is said."""

@@ -1,0 +1,412 @@
+"""Connections on an asyncio event loop: the frame reader that both ends share, and the calling end.
+
+All methods must be called on the loop that owns the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import msgspec
+
+from rayqueue.errors import (
+    AuthenticationError,
+    BrokerNotAvailable,
+    ProtocolError,
+    RayQueueError,
+    RequestTimeout,
+    from_code,
+)
+from rayqueue.net import framing
+from rayqueue.net.addresses import format_address
+from rayqueue.net.framing import RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
+from rayqueue.protocol.api import (
+    HANDSHAKE,
+    Api,
+    HandshakeRequest,
+    HandshakeResponse,
+    Request,
+    Response,
+    encode,
+    malformed,
+)
+
+log = logging.getLogger(__name__)
+
+# Returns writable memory of the given size for a frame.
+Allocator = Callable[[int], Buffer]
+
+# The transport reports backpressure when it has buffered this many unsent bytes.
+WRITE_BUFFER_BYTES = 256 * 1024
+
+_per_thread = threading.local()
+
+
+def _receive_buffer() -> memoryview:
+    """Returns the buffer that all connections of this thread's loop receive into, so idle ones need none."""
+    if not hasattr(_per_thread, "buffer"):
+        _per_thread.buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
+    return cast(memoryview, _per_thread.buffer)
+
+
+class Connection(asyncio.BufferedProtocol):
+    """Splits a byte stream into frames, and applies flow control in both directions.
+
+    Small frames are parsed in the loop's shared receive buffer. The kernel writes a large frame directly into memory
+    that is allocated for it, so record batches are not copied.
+
+    Attributes:
+        closed: Whether the connection has been closed by either side.
+        writable: False while the peer does not read fast enough.
+        max_frame_bytes: The size of the largest frame that is accepted.
+    """
+
+    def __init__(self, max_frame_bytes: int, allocate: Allocator) -> None:
+        self.closed = False
+        self.writable = True
+        self.max_frame_bytes = max_frame_bytes
+        self.transport: asyncio.Transport
+        self._allocate = allocate
+        self._shared_buffer = _receive_buffer()
+        self._unparsed = b""
+        self._large_frame: memoryview | None = None
+        self._large_frame_filled = 0
+        self._pauses = 0
+        self._parsing = False
+        self._close_callbacks: list[Callable[[], None]] = []
+        self._drain_callbacks: dict[Callable[[], None], None] = {}
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        """Handles one frame. If `copy` is true, the frame's memory is reused after the call."""
+        raise NotImplementedError
+
+    def frame_rejected(self, error: RayQueueError) -> None:
+        """Closes the connection because the peer violated the protocol."""
+        raise NotImplementedError
+
+    def admit_large_frame(self, size: int) -> bool:
+        """Returns whether a large frame may be read now. A subclass that returns False must pause reading."""
+        return True
+
+    # Reading
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        if self._large_frame is None:
+            return self._shared_buffer
+        return self._large_frame[self._large_frame_filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        frame = self._large_frame
+        if frame is None:
+            data = self._shared_buffer[:nbytes]
+            self._parse(memoryview(self._unparsed + data) if self._unparsed else data)
+            return
+        self._large_frame_filled += nbytes
+        if self._large_frame_filled == len(frame):
+            self._large_frame = None
+            try:
+                self.frame_received(frame, False)
+            except RayQueueError as error:
+                self.frame_rejected(error)
+
+    def _parse(self, data: memoryview) -> None:
+        start, end = 0, len(data)
+        self._parsing = True
+        try:
+            while end - start >= SIZE.size and not self._pauses and not self.closed:
+                (size,) = SIZE.unpack_from(data, start)
+                if not 0 < size <= self.max_frame_bytes:
+                    raise ProtocolError(
+                        f"Received a frame size of {size} bytes, but the limit is {self.max_frame_bytes}. Either a "
+                        "request exceeds socket.request.max.bytes, or the peer uses another protocol."
+                    )
+                size += SIZE.size
+                if start + size <= end:
+                    start += size
+                    self.frame_received(data[start - size : start], True)
+                    continue
+                if size > SMALL_FRAME_BYTES and self.admit_large_frame(size):
+                    self._large_frame = memoryview(self._allocate(size)).cast("B")
+                    self._large_frame_filled = end - start
+                    self._large_frame[: end - start] = data[start:]
+                    start = end
+                break
+        except RayQueueError as error:
+            self.frame_rejected(error)
+        finally:
+            self._parsing = False
+            self._unparsed = data[start:].tobytes() if start < end and not self.closed else b""
+
+    def pause_reading(self) -> None:
+        """Stops handling frames until a matching call of `resume_reading`. Calls can be nested."""
+        self._pauses += 1
+        if self._pauses == 1 and not self.closed:
+            self.transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Undoes one call of `pause_reading`."""
+        self._pauses -= 1
+        if not self._pauses and not self.closed:
+            self.transport.resume_reading()
+            if self._unparsed and not self._parsing:
+                # The caller may be in the middle of a state change, so the handlers must not run now.
+                asyncio.get_running_loop().call_soon(self._parse_backlog)
+
+    def _parse_backlog(self) -> None:
+        self._parse(memoryview(self._unparsed))
+
+    # Writing
+
+    def write(self, pieces: list[Buffer]) -> None:
+        """Sends the pieces of a frame without blocking. Does nothing if the connection is closed."""
+        if self.closed or self.transport.is_closing():
+            return
+        if len(pieces) == 1:
+            self.transport.write(pieces[0])
+        else:
+            # `writelines` would copy the pieces, or bypass flow control, depending on the Python version.
+            for piece in pieces:
+                if not self.transport.is_closing():
+                    self.transport.write(piece)
+
+    def pause_writing(self) -> None:
+        self.writable = False
+
+    def resume_writing(self) -> None:
+        self.writable = True
+        callbacks, self._drain_callbacks = self._drain_callbacks, {}
+        for callback in callbacks:
+            callback()
+
+    def on_drain(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` once, when the connection is writable again."""
+        self._drain_callbacks[callback] = None
+
+    # Opening and closing
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed = True
+        self._large_frame, self._unparsed = None, b""
+        self._drain_callbacks.clear()
+        callbacks, self._close_callbacks = self._close_callbacks, []
+        for callback in callbacks:
+            callback()
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` once after the connection has closed, in a separate callback of the loop."""
+        if self.closed:
+            asyncio.get_running_loop().call_soon(callback)
+        else:
+            self._close_callbacks.append(callback)
+
+    def close(self) -> None:
+        """Closes the connection immediately and discards unsent data."""
+        self.closed = True
+        self.transport.abort()
+
+
+class ClientConnection(Connection):
+    """The calling end of a connection between two cluster members. Requests may overlap and complete in any order.
+
+    Attributes:
+        address: The peer as "host:port".
+        handshake: The peer's response to the handshake.
+        error: The reason why the connection closed.
+    """
+
+    def __init__(self, address: str, allocate: Allocator) -> None:
+        super().__init__(framing.MAX_FRAME_BYTES, allocate)
+        self.address = address
+        self.handshake: HandshakeResponse
+        self.error: RayQueueError = BrokerNotAvailable(f"The connection to {address} was closed.")
+        self._next_correlation_id = 0
+        self._calls: dict[int, tuple[Api[Any, Any], asyncio.Future[Any]]] = {}
+        self._streams: dict[int, tuple[Api[Any, Any], Callable[[Any, list[Buffer]], None]]] = {}
+
+    def __repr__(self) -> str:
+        return f"ClientConnection({self.address})"
+
+    async def call(
+        self,
+        api: Api[Request, Response],
+        request: Request,
+        timeout_s: float,
+        buffers: Sequence[Buffer] = (),
+        client_id: str = "",
+    ) -> Response:
+        """Sends a request and waits for its response.
+
+        Raises:
+            RequestTimeout: No response arrived in time. The request may have taken effect.
+            BrokerNotAvailable: The connection closed. The request may have taken effect.
+            RayQueueError: The server responded with this error.
+        """
+        if self.closed:
+            raise type(self.error)(str(self.error))
+        loop = asyncio.get_running_loop()
+        correlation_id = self._new_correlation_id(api)
+        future: asyncio.Future[Response] = loop.create_future()
+        self._calls[correlation_id] = api, future
+        timer = loop.call_later(timeout_s, self._expire, correlation_id, timeout_s)
+        try:
+            self.write(framing.request_frame(api, correlation_id, encode(request), buffers, client_id))
+            return await future
+        finally:
+            timer.cancel()
+            self._calls.pop(correlation_id, None)
+
+    def subscribe(
+        self, api: Api[Request, Response], request: Request, on_response: Callable[[Response, list[Buffer]], None]
+    ) -> int:
+        """Sends the first request of a streaming RPC, and returns the correlation id for further requests.
+
+        `on_response` receives each response and its buffers. If the server responds with an error, or `on_response`
+        raises a `RayQueueError`, the connection closes with that `error`.
+        """
+        correlation_id = self._new_correlation_id(api)
+        self._streams[correlation_id] = api, on_response
+        self.send(api, request, correlation_id=correlation_id)
+        return correlation_id
+
+    def send(
+        self, api: Api[Request, Any], request: Request, buffers: Sequence[Buffer] = (), correlation_id: int = 0
+    ) -> None:
+        """Sends a one-way request, or a further request of a stream. Does nothing if the connection is closed."""
+        self.write(framing.request_frame(api, correlation_id, encode(request), buffers))
+
+    def _new_correlation_id(self, api: Api[Any, Any]) -> int:
+        if api is not HANDSHAKE:
+            framing.check_version(api, self.handshake)
+        while True:
+            self._next_correlation_id = self._next_correlation_id % framing.MAX_CORRELATION_ID + 1
+            if self._next_correlation_id not in self._streams:
+                return self._next_correlation_id
+
+    def _expire(self, correlation_id: int, timeout_s: float) -> None:
+        api, future = self._calls[correlation_id]
+        if not future.done():
+            future.set_exception(RequestTimeout(f"{self.address} did not respond to {api.name} in {timeout_s:.3g} s."))
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        if len(frame) < RESPONSE_HEADER.size:
+            raise ProtocolError(f"{self.address} sent a frame that is too short for a response.")
+        _, correlation_id, code = RESPONSE_HEADER.unpack_from(frame)
+        message, buffers = framing.split_body(frame, RESPONSE_HEADER.size, copy)
+        error = from_code(code, str(message, "utf-8", "replace")) if code else None
+        stream, call = self._streams.get(correlation_id), self._calls.get(correlation_id)
+        if error is not None and (stream is not None or not correlation_id):
+            raise error
+        receiver = stream or call
+        if receiver is None or (call is not None and call[1].done()):
+            return  # The call has timed out or was cancelled.
+        if call is not None and error is not None:
+            call[1].set_exception(error)
+            return
+        try:
+            response = receiver[0].decode_response(message)
+        except (msgspec.DecodeError, UnicodeDecodeError) as failure:
+            raise malformed(receiver[0].response, failure) from failure
+        if stream is not None:
+            stream[1](response, buffers)
+        elif call is not None:
+            call[1].set_result(response)
+
+    def frame_rejected(self, error: RayQueueError) -> None:
+        self.error = error
+        self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None and not self.closed:
+            self.error = BrokerNotAvailable(f"Lost the connection to {self.address}: {exc}")
+            if not isinstance(exc, OSError):
+                log.error("Failed to handle a response from %s", self.address, exc_info=exc)
+        for _, future in self._calls.values():
+            if not future.done():
+                future.set_exception(type(self.error)(str(self.error)))
+        self._streams.clear()
+        super().connection_lost(exc)
+
+
+class Connector:
+    """Opens the connections of one process to other members of its cluster.
+
+    Args:
+        token: The member token.
+        cluster_id: The cluster that peers must belong to, or "" for any. It can be assigned later.
+        client_id: The name of this process in the logs of its peers.
+        tls: The TLS context for outgoing connections, or None for plaintext.
+    """
+
+    def __init__(
+        self, token: str, cluster_id: str = "", client_id: str = "", tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.cluster_id = cluster_id
+        self._token = token
+        self._client_id = client_id
+        self._tls = tls
+
+    async def connect(
+        self,
+        host: str,
+        port: int,
+        timeout_s: float,
+        *,
+        broker_id: int = -1,
+        incarnation: str = "",
+        allocate: Allocator = bytearray,
+    ) -> ClientConnection:
+        """Connects to a server and authenticates.
+
+        Args:
+            host: The server's host.
+            port: The server's port.
+            timeout_s: The limit for connecting and the handshake together, in seconds.
+            broker_id: The broker or coordinator that must be listening, or -1 for any.
+            incarnation: The process that must be listening, or "" for any.
+            allocate: Allocates the memory for large responses.
+
+        Raises:
+            BrokerNotAvailable: The server is unreachable.
+            RequestTimeout: The server did not respond in time.
+            ClusterMismatch: Another cluster or process listens on the port.
+            AuthenticationError: The server rejected the token, or its certificate is not trusted.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        address = format_address(host, port)
+        connection = ClientConnection(address, allocate)
+        try:
+            await asyncio.wait_for(self.open_transport(connection, host, port), timeout_s)
+        except asyncio.TimeoutError:
+            raise RequestTimeout(f"Failed to connect to {address} in {timeout_s:.3g} s.") from None
+        except ssl.SSLCertVerificationError as error:
+            raise AuthenticationError(
+                f"Failed to verify the certificate of {address}: {error.verify_message} Check ssl.ca.location and the "
+                "names in the certificate."
+            ) from error
+        except OSError as error:
+            raise BrokerNotAvailable(f"Failed to connect to {address}: {error}") from error
+        request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)
+        try:
+            remaining_s = max(0.0, deadline - loop.time())
+            connection.handshake = await connection.call(HANDSHAKE, request, remaining_s, client_id=self._client_id)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def open_transport(self, connection: ClientConnection, host: str, port: int) -> None:
+        """Opens the socket. Test clusters and the simulator override this method to inject network faults."""
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_connection(lambda: connection, host, port, ssl=self._tls)
+        if (sock := transport.get_extra_info("socket")) is not None:
+            framing.configure_socket(sock, detect_unacknowledged=True)

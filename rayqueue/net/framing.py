@@ -1,0 +1,143 @@
+"""The byte layout of requests and responses.
+
+Every frame has Kafka's envelope, so that one listener can serve both native clients and Kafka clients. All integers are
+big-endian.
+
+    request      size i32 | API key i16 | API version i16 | correlation id i32 | client id | body
+    response     size i32 | correlation id i32 | error code i16 | body
+    client id    length i16 (-1 for none) | UTF-8 bytes
+    body         message size u32 | buffer count u32 | buffer sizes, u32 each | message | padding | buffers
+
+The size counts the bytes that follow it. The error code and the body are specific to native RPCs. The message is
+MessagePack, or the UTF-8 text of the error if the error code is not 0. The buffers hold Arrow IPC messages. The padding
+aligns them to 8 bytes from the start of the frame, so that Arrow can read them in place.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+from rayqueue.errors import ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.protocol.api import Api, HandshakeResponse
+
+# `bytes`, a `memoryview` of bytes, or a `pyarrow.Buffer`.
+Buffer: TypeAlias = Any
+
+SIZE = struct.Struct(">i")
+REQUEST_HEADER = struct.Struct(">ihhih")
+RESPONSE_HEADER = struct.Struct(">iih")
+_BODY_HEADER = struct.Struct(">II")
+_PADDING = [bytes(-size % 8) for size in range(8)]
+
+MAX_FRAME_BYTES = 2**31 - 1
+MAX_BUFFERS = 100_000
+MAX_CORRELATION_ID = 2**31 - 1
+
+# Frames up to this size are copied into one piece before they are sent, and out of the receive buffer on arrival.
+SMALL_FRAME_BYTES = 64 * 1024
+
+# The kernel closes a connection to a lost host after about this time.
+DEAD_PEER_TIMEOUT_S = 3
+_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": DEAD_PEER_TIMEOUT_S - 1}
+
+
+def request_frame(
+    api: Api[Any, Any], correlation_id: int, message: bytes, buffers: Sequence[Buffer] = (), client_id: str = ""
+) -> list[Buffer]:
+    """Returns the pieces of a request frame. A small frame has one piece.
+
+    Raises:
+        ProtocolError: The frame would exceed 2 GiB.
+    """
+    name = client_id.encode()[:1024] if client_id else b""
+    header = REQUEST_HEADER.pack(0, api.key, api.version, correlation_id, len(name) or -1)
+    return _frame(header[SIZE.size :] + name, message, buffers)
+
+
+def response_frame(correlation_id: int, message: bytes, buffers: Sequence[Buffer] = (), code: int = 0) -> list[Buffer]:
+    """Returns the pieces of a response frame. A small frame has one piece."""
+    return _frame(RESPONSE_HEADER.pack(0, correlation_id, code)[SIZE.size :], message, buffers)
+
+
+def error_frame(correlation_id: int, error: RayQueueError) -> list[Buffer]:
+    """Returns the response frame that reports an error."""
+    return response_frame(correlation_id, str(error).encode(errors="replace"), code=error.code)
+
+
+def _frame(header: bytes, message: bytes, buffers: Sequence[Buffer]) -> list[Buffer]:
+    sizes = list(map(len, buffers))
+    unpadded = SIZE.size + len(header) + _BODY_HEADER.size + 4 * len(sizes) + len(message)
+    padding = _PADDING[unpadded & 7]
+    size = unpadded + len(padding) + sum(sizes) - SIZE.size
+    if size > MAX_FRAME_BYTES:
+        raise ProtocolError(f"Cannot send a frame of {size} bytes. Lower max.request.size.")
+    table = struct.pack(f">II{len(sizes)}I", len(message), len(sizes), *sizes)
+    head = (SIZE.pack(size), header, table, message, padding)
+    if size <= SMALL_FRAME_BYTES:
+        return [b"".join((*head, *buffers))]
+    return [b"".join(head), *(memoryview(buffer).cast("B") for buffer in buffers if len(buffer))]
+
+
+def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, list[Buffer]]:
+    """Returns the message and the buffers of a frame.
+
+    Args:
+        frame: The whole frame, including its size.
+        start: The position of the body.
+        copy: Whether to copy the buffers, because the frame's memory will be reused.
+
+    Raises:
+        ProtocolError: The sizes in the body do not add up to the size of the frame.
+    """
+    try:
+        message_size, count = _BODY_HEADER.unpack_from(frame, start)
+        if count > MAX_BUFFERS:
+            raise ProtocolError(f"A frame has {count} buffers, but the limit is {MAX_BUFFERS}.")
+        start += _BODY_HEADER.size
+        sizes = struct.unpack_from(f">{count}I", frame, start) if count else ()
+    except struct.error:
+        raise ProtocolError(f"A frame of {len(frame)} bytes is too short for its header.") from None
+    start += 4 * count
+    end = start + message_size
+    position = end + (-end & 7)
+    if position + sum(sizes) != len(frame):
+        raise ProtocolError(f"The parts of a frame do not add up to its size of {len(frame)} bytes.")
+    buffers = []
+    for size in sizes:
+        buffer = frame[position : position + size]
+        buffers.append(buffer.tobytes() if copy else buffer)
+        position += size
+    return frame[start:end], buffers
+
+
+def check_version(api: Api[Any, Any], handshake: HandshakeResponse) -> None:
+    """Raises `UnsupportedVersion` if the server does not support our version of an RPC."""
+    lowest, highest = handshake.api_versions.get(api.key, (0, -1))
+    if not lowest <= api.version <= highest:
+        raise UnsupportedVersion(
+            f"The {handshake.identity.role} does not support version {api.version} of the {api.name} request. Check "
+            "the address, and install the same rayqueue version everywhere."
+        )
+
+
+def configure_socket(sock: Any, detect_unacknowledged: bool = False) -> None:
+    """Disables Nagle's algorithm and enables the detection of lost hosts.
+
+    Args:
+        sock: A connected TCP socket.
+        detect_unacknowledged: Whether to also close the connection when sent data stays unacknowledged, during which
+            the kernel sends no keepalive probes. Use this only for small messages, because the timeout also applies
+            when a healthy peer stops reading.
+    """
+    options = dict(_KEEPALIVE_OPTIONS, TCP_NODELAY=1)
+    if detect_unacknowledged:
+        options["TCP_USER_TIMEOUT"] = DEAD_PEER_TIMEOUT_S * 1000
+    with contextlib.suppress(OSError):  # The peer has disconnected already, and the next read reports that.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in options.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,0 +1,498 @@
+"""The listener of a process: authentication, the dispatch table, and the limits that protect it from its clients.
+
+All methods must be called on the process's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import hmac
+import inspect
+import logging
+import resource
+import socket
+import ssl
+import struct
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from rayqueue.errors import (
+    AuthenticationError,
+    BrokerNotAvailable,
+    ClusterMismatch,
+    ConfigError,
+    ProtocolError,
+    RayQueueError,
+    UnsupportedVersion,
+)
+from rayqueue.net import framing
+from rayqueue.net.connection import Allocator, Connection
+from rayqueue.net.framing import REQUEST_HEADER, Buffer
+from rayqueue.protocol.api import (
+    HANDSHAKE,
+    Api,
+    HandshakeRequest,
+    HandshakeResponse,
+    Identity,
+    Request,
+    Response,
+    encode,
+    malformed,
+)
+
+log = logging.getLogger(__name__)
+
+API_VERSIONS_KEY = 18  # Kafka's ApiVersions request.
+API_VERSIONS_MAX_VERSION = 2
+
+LISTEN_BACKLOG = 1024
+MAX_HANDSHAKE_BYTES = 4096
+MAX_MESSAGE_BYTES = 16 << 20  # The limit for a client's MessagePack message, without the record batches.
+MAX_UNAUTHENTICATED = 10_000
+
+# A peer has this long to complete the handshake, and to continue a large frame that it has started.
+STALL_TIMEOUT_S = 10.0
+# A rejected peer has this long to read the error.
+LINGER_S = 2.0
+
+
+class Principal(enum.Enum):
+    """What a connection has authenticated as."""
+
+    NONE = "unauthenticated"
+    CLIENT = "client"
+    MEMBER = "cluster member"
+
+
+# Receives the connection, the correlation id, the request and its buffers.
+Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
+
+
+class MemoryBudget:
+    """Bounds the memory of the large client requests that a server has accepted but not processed.
+
+    Requests are admitted in the order of their arrival. A request that exceeds the whole budget is admitted alone.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._used = 0
+        self._waiting: dict[ServerConnection, int] = {}
+
+    def acquire(self, connection: ServerConnection, size: int) -> bool:
+        """Reserves `size` bytes if they are available. Otherwise `connection.memory_granted` is called later."""
+        if self._waiting or not self._fits(size):
+            self._waiting[connection] = size
+            return False
+        self._used += size
+        return True
+
+    def charge(self, size: int) -> None:
+        """Counts the bytes of a request that a handler keeps after it has returned."""
+        self._used += size
+
+    def release(self, size: int) -> None:
+        """Returns bytes that were reserved or charged."""
+        self._used -= size
+        while self._waiting:
+            connection, size = next(iter(self._waiting.items()))
+            if not connection.closed and not self._fits(size):
+                return
+            del self._waiting[connection]
+            if not connection.closed:
+                self._used += size
+                connection.memory_granted(size)
+
+    def _fits(self, size: int) -> bool:
+        return not self._used or self._used + size <= self._limit
+
+
+class Server:
+    """Accepts connections on one port and dispatches their requests.
+
+    Args:
+        identity: This process. Its cluster id can be assigned later.
+        client_token: The token that clients must present, or None to accept all clients.
+        member_token: The token that the other processes of the cluster present.
+        tls: The TLS context, or None for plaintext.
+        max_request_bytes: The size of the largest request that a client may send.
+        max_in_flight: The number of unanswered requests at which the server stops reading from a client.
+        queued_max_bytes: The limit for `memory`.
+        allocate: Allocates the memory for large requests.
+
+    Attributes:
+        port: The port that the server listens on, or 0 before `listen`.
+        memory: The budget for large requests.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        *,
+        client_token: str | None,
+        member_token: str,
+        tls: ssl.SSLContext | None = None,
+        max_request_bytes: int = 100 << 20,
+        max_in_flight: int = 64,
+        queued_max_bytes: int = 256 << 20,
+        allocate: Allocator = bytearray,
+    ) -> None:
+        if not member_token or member_token == client_token:
+            raise ConfigError("The member token must be set and must differ from the client token.")
+        self.identity = identity
+        self.port = 0
+        self.max_request_bytes = max_request_bytes
+        self.max_in_flight = max_in_flight
+        self.memory = MemoryBudget(queued_max_bytes)
+        self.allocate = allocate
+        self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
+        self._client_token = client_token
+        self._member_token = member_token
+        self._tls = tls
+        self._listener: asyncio.AbstractServer | None = None
+        self._connections: dict[ServerConnection, None] = {}
+        self._unauthenticated: dict[ServerConnection, None] = {}  # The oldest is first.
+        self._tasks: dict[asyncio.Future[Any], None] = {}
+        # A flood of connections must leave file descriptors for the logs and for authenticated peers.
+        open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._max_unauthenticated = min(MAX_UNAUTHENTICATED, open_files // 2 if open_files > 0 else MAX_UNAUTHENTICATED)
+
+    def __repr__(self) -> str:
+        return f"Server({self.identity.role}, port {self.port}, {len(self._connections)} connections)"
+
+    def register(
+        self, api: Api[Request, Response], handler: Callable[[Request], Response | Awaitable[Response]]
+    ) -> None:
+        """Adds an RPC with one response.
+
+        The handler is a function or a coroutine function. A `RayQueueError` that it raises is sent to the caller. A
+        coroutine keeps running if the caller disconnects, so it must have its own deadline.
+        """
+        self.register_callback(api, partial(self._call_handler, api, handler))
+
+    def register_callback(self, api: Api[Request, Any], callback: Callback[Request]) -> None:
+        """Adds an RPC whose handler responds through the connection, at any time and any number of times.
+
+        A `RayQueueError` that the callback raises is sent to the peer and closes the connection.
+        """
+        assert api.key not in self.handlers, f"API key {api.key} is already registered."
+        self.handlers[api.key] = api, callback
+
+    async def listen(self, host: str, port: int) -> int:
+        """Starts accepting connections, and returns the port. With port 0, the operating system picks one.
+
+        Raises:
+            OSError: The port is in use, or the host is not an address of this machine.
+        """
+        loop = asyncio.get_running_loop()
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        dual_stack = host == "::" and socket.has_dualstack_ipv6()
+        sock = socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
+        self._listener = await loop.create_server(
+            self.new_connection,
+            sock=sock,
+            backlog=LISTEN_BACKLOG,
+            ssl=self._tls,
+            ssl_handshake_timeout=STALL_TIMEOUT_S if self._tls else None,
+        )
+        self.port = sock.getsockname()[1]
+        return self.port
+
+    def close(self) -> None:
+        """Stops listening, closes all connections and cancels the running handlers."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+        for connection in list(self._connections):
+            connection.close()
+        for task in list(self._tasks):
+            task.cancel()
+
+    def new_connection(self) -> ServerConnection:
+        """Returns the protocol for an accepted socket."""
+        return ServerConnection(self)
+
+    def connection_opened(self, connection: ServerConnection) -> None:
+        self._connections[connection] = self._unauthenticated[connection] = None
+        if len(self._unauthenticated) > self._max_unauthenticated:
+            oldest = next(iter(self._unauthenticated))
+            del self._unauthenticated[oldest]
+            oldest.close()
+
+    def connection_closed(self, connection: ServerConnection) -> None:
+        self._connections.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
+
+    def api_versions(self) -> dict[int, tuple[int, int]]:
+        """Returns the lowest and the highest supported version for each API key."""
+        native = {key: (api.version, api.version) for key, (api, _) in self.handlers.items()}
+        return {API_VERSIONS_KEY: (0, API_VERSIONS_MAX_VERSION), **native}
+
+    def _handshake(
+        self, connection: ServerConnection, correlation_id: int, request: HandshakeRequest, _: list[Buffer]
+    ) -> None:
+        if connection.principal is not Principal.NONE:
+            raise ProtocolError("The connection has already completed its handshake.")
+        principal = self._authenticate(request.token)
+        self._check_identity(request)
+        self._unauthenticated.pop(connection, None)
+        connection.authenticated(principal)
+        connection.respond(correlation_id, HandshakeResponse(self.identity, self.api_versions(), self.max_in_flight))
+
+    def _authenticate(self, token: str) -> Principal:
+        if hmac.compare_digest(token.encode(), self._member_token.encode()):
+            return Principal.MEMBER
+        if not self._client_token or hmac.compare_digest(token.encode(), self._client_token.encode()):
+            return Principal.CLIENT
+        raise AuthenticationError(
+            "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
+            "`rayqueue start` printed."
+        )
+
+    def _check_identity(self, request: HandshakeRequest) -> None:
+        identity = self.identity
+        if request.cluster_id and not identity.cluster_id:
+            raise BrokerNotAvailable(f"This {identity.role} has not joined a cluster yet. Retry later.")
+        for kind, expected, actual, wildcard in (
+            ("cluster", request.cluster_id, identity.cluster_id, ""),
+            ("broker", request.broker_id, identity.broker_id, -1),
+            ("incarnation", request.incarnation, identity.incarnation, ""),
+        ):
+            if expected not in (wildcard, actual):
+                raise ClusterMismatch(f"Expected {kind} {expected}, but reached {kind} {actual}. Refresh the metadata.")
+
+    def _call_handler(
+        self,
+        api: Api[Any, Any],
+        handler: Callable[[Any], Any],
+        connection: ServerConnection,
+        correlation_id: int,
+        request: Any,
+        _: list[Buffer],
+    ) -> None:
+        try:
+            response = handler(request)
+        except Exception as error:
+            connection.fail(correlation_id, _to_wire_error(api, error))
+            return
+        if not inspect.isawaitable(response):
+            connection.respond(correlation_id, response)
+            return
+        task = asyncio.ensure_future(response)
+        self._tasks[task] = None
+        connection.request_started()
+        task.add_done_callback(partial(self._handler_done, api, connection, correlation_id))
+
+    def _handler_done(
+        self, api: Api[Any, Any], connection: ServerConnection, correlation_id: int, task: asyncio.Future[Any]
+    ) -> None:
+        del self._tasks[task]
+        connection.request_finished()
+        if task.cancelled():
+            connection.fail(correlation_id, BrokerNotAvailable(f"The {self.identity.role} is shutting down."))
+        elif (error := task.exception()) is not None:
+            connection.fail(correlation_id, _to_wire_error(api, error))
+        else:
+            connection.respond(correlation_id, task.result())
+
+
+def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
+    if isinstance(error, RayQueueError):
+        return error
+    log.error("Failed to handle a %s request", api.name, exc_info=error)
+    return RayQueueError(f"The server failed to handle the {api.name} request: {error!r}")
+
+
+class ServerConnection(Connection):
+    """The server's end of a connection.
+
+    Until the handshake succeeds, the connection accepts only small frames and holds no buffer.
+
+    Attributes:
+        principal: What the peer has authenticated as.
+        client_id: The name that the peer gave, for logs.
+        sessions: The state that handlers keep for this connection, by API key.
+    """
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(MAX_HANDSHAKE_BYTES, server.allocate)
+        self.principal = Principal.NONE
+        self.client_id = ""
+        self.sessions: dict[int, Any] = {}
+        self._server = server
+        self._in_flight = 0
+        self._reserved_bytes = 0
+        self._correlation_id = 0  # Of the request that is being handled.
+        self._rejected = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        peer = self.transport.get_extra_info("peername") or ("unknown", 0)
+        return f"{self.client_id or self.principal.value} at {peer[0]}:{peer[1]}"
+
+    @property
+    def is_local(self) -> bool:
+        """Whether both ends have the same address, which suggests that the peer runs on this host."""
+        own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
+        return bool(own and peer and own[0] == peer[0])
+
+    # Responding
+
+    def respond(self, correlation_id: int, response: Any, buffers: Sequence[Buffer] = ()) -> None:
+        """Sends a response without blocking. Does nothing if the connection is closed."""
+        self.write(framing.response_frame(correlation_id, encode(response), buffers))
+
+    def fail(self, correlation_id: int, error: RayQueueError) -> None:
+        """Sends an error response. The connection stays open."""
+        self.write(framing.error_frame(correlation_id, error))
+
+    def request_started(self) -> None:
+        """Counts a request that is answered later. The server stops reading from a client that has too many."""
+        self._in_flight += 1
+        if self._in_flight == self._server.max_in_flight and self.principal is Principal.CLIENT:
+            self.pause_reading()
+
+    def request_finished(self) -> None:
+        """Undoes one call of `request_started`."""
+        self._in_flight -= 1
+        if self._in_flight == self._server.max_in_flight - 1 and self.principal is Principal.CLIENT:
+            self.resume_reading()
+
+    def pause_writing(self) -> None:
+        # Responses must not pile up for a client that sends requests but does not read.
+        super().pause_writing()
+        if self.principal is not Principal.MEMBER:
+            self.pause_reading()
+            self.on_drain(self.resume_reading)
+
+    # Receiving
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        if len(frame) < REQUEST_HEADER.size:
+            raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
+        _, key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame)
+        self._correlation_id = correlation_id
+        if key == API_VERSIONS_KEY:
+            self.write([_api_versions_response(correlation_id, version, self._server.api_versions())])
+            return
+        if self.principal is Principal.NONE and key != HANDSHAKE.key:
+            raise AuthenticationError("The first request on a connection must be the handshake.")
+        api, callback = self._server.handlers.get(key, (None, None))
+        if api is None or callback is None or version != api.version:
+            raise UnsupportedVersion(
+                f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
+                "address, and install the same rayqueue version everywhere."
+            )
+        if api.members_only and self.principal is not Principal.MEMBER:
+            raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
+        body = REQUEST_HEADER.size
+        if name_length > 0:
+            self.client_id = repr(str(frame[body : body + min(name_length, 200)], "utf-8", "replace"))
+            body += name_length
+        message, buffers = framing.split_body(frame, body, copy)
+        if len(message) > MAX_MESSAGE_BYTES and self.principal is not Principal.MEMBER:
+            raise ProtocolError(f"A {api.name} request has {len(message)} bytes. The limit is {MAX_MESSAGE_BYTES}.")
+        try:
+            request = api.decode_request(message)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise malformed(api.request, error) from error
+        callback(self, correlation_id, request, buffers)
+        self._correlation_id = 0
+        if self._reserved_bytes:
+            self._release_memory()
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if not self._rejected:
+            super().buffer_updated(nbytes)
+
+    def frame_rejected(self, error: RayQueueError) -> None:
+        level = logging.DEBUG if self.principal is Principal.NONE else logging.INFO
+        log.log(level, "Closed the connection of %r: %s", self, error)
+        self.fail(self._correlation_id, error)
+        # Closing a socket with unread data resets the connection, and the peer could lose the error. So the
+        # connection discards its input until the peer disconnects.
+        self._rejected = self.closed = True
+        self._release_memory()
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+        self._set_timer(LINGER_S, self.close)
+
+    def admit_large_frame(self, size: int) -> bool:
+        if self.principal is Principal.MEMBER or self._reserved_bytes:
+            return True
+        if not self._server.memory.acquire(self, size):
+            self.pause_reading()
+            return False
+        self._reserved_bytes = size
+        self._set_timer(STALL_TIMEOUT_S, self._check_progress, 0)
+        return True
+
+    def memory_granted(self, size: int) -> None:
+        """Continues with the large frame that was waiting for the memory budget."""
+        self._reserved_bytes = size
+        self._set_timer(STALL_TIMEOUT_S, self._check_progress, 0)
+        self.resume_reading()
+
+    def _check_progress(self, filled_before: int) -> None:
+        """Disconnects a client that holds a part of the memory budget without sending its request."""
+        filled = self._large_frame_filled if self._large_frame is not None else 0
+        paused_by_server = self._pauses and self.writable
+        if paused_by_server or filled - filled_before >= framing.SMALL_FRAME_BYTES:
+            self._set_timer(STALL_TIMEOUT_S, self._check_progress, filled)
+        else:
+            log.info("Closed the connection of %r, which stalled in the middle of a request", self)
+            self.close()
+
+    def _release_memory(self) -> None:
+        self._cancel_timer()
+        size, self._reserved_bytes = self._reserved_bytes, 0
+        self._server.memory.release(size)
+
+    # Opening and closing
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._set_timer(STALL_TIMEOUT_S, self.close)
+        self._server.connection_opened(self)
+
+    def authenticated(self, principal: Principal) -> None:
+        """Lifts the limits of an unauthenticated connection."""
+        self._cancel_timer()
+        self.principal = principal
+        is_member = principal is Principal.MEMBER
+        # The allowance covers the headers around a batch of the maximum size.
+        client_limit = self._server.max_request_bytes + framing.SMALL_FRAME_BYTES
+        self.max_frame_bytes = framing.MAX_FRAME_BYTES if is_member else client_limit
+        if (sock := self.transport.get_extra_info("socket")) is not None:
+            framing.configure_socket(sock)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None and not isinstance(exc, OSError):
+            log.error("Failed to handle a request of %r", self, exc_info=exc)
+        self._server.connection_closed(self)
+        super().connection_lost(exc)
+        self._release_memory()
+        self.sessions.clear()
+
+    def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
+        self._cancel_timer()
+        self._timer = asyncio.get_running_loop().call_later(delay_s, callback, *args)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+def _api_versions_response(correlation_id: int, version: int, versions: dict[int, tuple[int, int]]) -> bytes:
+    """Returns the response to Kafka's ApiVersions request. A version that is too new gets an error in version 0."""
+    supported = 0 <= version <= API_VERSIONS_MAX_VERSION
+    body = struct.pack(">ihi", correlation_id, 0 if supported else UnsupportedVersion.code, len(versions))
+    body += b"".join(struct.pack(">hhh", key, *supported_range) for key, supported_range in versions.items())
+    if supported and version >= 1:
+        body += struct.pack(">i", 0)  # The throttle time.
+    return framing.SIZE.pack(len(body)) + body

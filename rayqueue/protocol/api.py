@@ -1,0 +1,146 @@
+"""How an RPC is declared and encoded, and the handshake that opens every connection.
+
+An RPC is an `Api` constant next to its messages in `protocol.replica`, `protocol.controller` or `protocol.groups`.
+Messages are msgspec structs that are encoded as MessagePack arrays. A field with a default value can be appended
+without a new version. Topic ids are 16 bytes, and timestamps are milliseconds since the epoch.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from rayqueue.errors import ProtocolError
+
+T = TypeVar("T")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+# Kafka's API keys are below 100. Keys from here on are rayqueue's own.
+FIRST_NATIVE_KEY = 10_000
+
+encode = msgspec.msgpack.Encoder().encode
+
+_decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
+_decoders_lock = threading.Lock()
+
+
+def decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
+    """Returns the cached decoder of a message type."""
+    found = _decoders.get(message_type)
+    if found is None:
+        # msgspec 0.22 can crash if two threads build a decoder for the same struct concurrently.
+        with _decoders_lock:
+            found = _decoders[message_type] = msgspec.msgpack.Decoder(message_type)
+    return found
+
+
+def decode(data: bytes | memoryview, message_type: type[T]) -> T:
+    """Decodes a message.
+
+    Raises:
+        ProtocolError: The bytes are not a valid message of this type.
+    """
+    try:
+        return decoder(message_type).decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise malformed(message_type, error) from error
+
+
+def malformed(message_type: Any, error: Exception) -> ProtocolError:
+    """Returns the exception for a message that failed to decode."""
+    name = getattr(message_type, "__name__", "message")
+    return ProtocolError(f"Received a malformed {name} ({error}). Check that the peer runs the same rayqueue version.")
+
+
+class Api(Generic[Request, Response]):
+    """The declaration of one RPC.
+
+    Most RPCs have one response for each request. A streaming RPC has any number of responses, which all carry the
+    correlation id of the request. A one-way RPC has none.
+
+    Args:
+        key: The API key in the request header.
+        name: The name in logs and errors.
+        request: The type of the request message.
+        response: The type of the response message.
+        members_only: Whether the caller needs the cluster's member credential.
+        version: The only version of the RPC that this release supports.
+    """
+
+    def __init__(
+        self,
+        key: int,
+        name: str,
+        request: type[Request],
+        response: type[Response],
+        *,
+        members_only: bool = False,
+        version: int = 0,
+    ) -> None:
+        self.key = key
+        self.name = name
+        self.request = request
+        self.response = response
+        self.members_only = members_only
+        self.version = version
+        self.decode_request = decoder(request).decode
+        self.decode_response = decoder(response).decode
+
+    def __repr__(self) -> str:
+        return f"Api({self.name})"
+
+
+class Empty(msgspec.Struct, array_like=True):
+    """A request or a response without fields."""
+
+
+class HandshakeRequest(msgspec.Struct, array_like=True):
+    """Authenticates a connection.
+
+    Attributes:
+        token: The client token or the member token. It is empty if the cluster needs no client token.
+        cluster_id: The cluster that the caller expects, or "" for any.
+        broker_id: The broker or coordinator that the caller expects, or -1 for any.
+        incarnation: The process that the caller expects, or "" for any. This protects against a reused port.
+    """
+
+    token: str = ""
+    cluster_id: str = ""
+    broker_id: int = -1
+    incarnation: str = ""
+
+
+class Identity(msgspec.Struct, array_like=True):
+    """Identifies the process behind a listener.
+
+    Attributes:
+        role: "broker", "replica", "coordinator" or "group coordinator".
+        cluster_id: The id of its cluster, or "" while a new coordinator does not know it.
+        broker_id: The id of the broker or coordinator.
+        incarnation: A random id that changes with every start of the process.
+    """
+
+    role: str
+    cluster_id: str
+    broker_id: int
+    incarnation: str
+
+
+class HandshakeResponse(msgspec.Struct, array_like=True):
+    """Accepts a connection.
+
+    Attributes:
+        identity: The process that accepted it.
+        api_versions: The lowest and the highest supported version for each API key (KIP-35).
+        max_in_flight: The number of unanswered requests at which the server stops reading from the connection.
+    """
+
+    identity: Identity
+    api_versions: dict[int, tuple[int, int]]
+    max_in_flight: int
+
+
+HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse)
