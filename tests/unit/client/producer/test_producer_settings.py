@@ -152,7 +152,7 @@ def test_buffer_memory_and_max_block_ms(cluster: FakeCluster, patch: pytest.Monk
 def test_max_block_ms_and_not_one_requests_timeout_bounds_the_wait_for_metadata(patch: pytest.MonkeyPatch) -> None:
     tries: list[float] = []
 
-    def fail(self: Any, action: str, request: Any, reply: Any, timeout_s: float, *_: Any) -> Any:
+    def fail(self: Any, api: Any, request: Any, timeout_s: float, *_: Any) -> Any:
         tries.append(timeout_s)
         raise InvalidTopic("enough") if len(tries) == 3 else RequestTimeout("no answer")
 
@@ -167,7 +167,7 @@ def test_without_a_broker_produce_fails_after_max_block_ms(patch: pytest.MonkeyP
     tries: list[float] = []
     call_broker = ClusterClient.call_broker
 
-    def noted(self: Any, action: str, request: Any, reply: Any, timeout_s: float | None = None, *rest: Any) -> Any:
+    def noted(self: Any, api: Any, request: Any, timeout_s: float | None = None, *rest: Any) -> Any:
         tries.append(-1.0 if timeout_s is None else timeout_s)
         return call_broker(self, action, request, reply, timeout_s, *rest)
 
