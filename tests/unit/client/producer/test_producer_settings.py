@@ -169,7 +169,7 @@ def test_without_a_broker_produce_fails_after_max_block_ms(patch: pytest.MonkeyP
 
     def noted(self: Any, api: Any, request: Any, timeout_s: float | None = None, *rest: Any) -> Any:
         tries.append(-1.0 if timeout_s is None else timeout_s)
-        return call_broker(self, action, request, reply, timeout_s, *rest)
+        return call_broker(self, api, request, timeout_s, *rest)
 
     patch.setattr(ClusterClient, "call_broker", noted)
     with Producer(bootstrap_servers="127.0.0.1:1", max_block_ms=30) as producer:
