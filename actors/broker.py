@@ -31,9 +31,14 @@ from rayqueue.actors.processes.process_watch import ProcessWatch
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.actors.producer_ids import ProducerIds
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.records import GroupActorRecord, Record, ReplicaActorRecord, TopicRecord
-from rayqueue.coordination.state import ClusterState
-from rayqueue.coordination.views import describe_cluster
+from rayqueue.coordination.metadata import (
+    ClusterState,
+    GroupActorRecord,
+    Record,
+    ReplicaActorRecord,
+    TopicRecord,
+    describe_cluster,
+)
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (

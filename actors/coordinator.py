@@ -30,15 +30,13 @@ from rayqueue.actors.processes.directory_files import kept_token
 from rayqueue.actors.processes.ports import bind_server, until_it_listens
 from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
-from rayqueue.coordination.commands.table import COMMANDS
-from rayqueue.coordination.image import MetadataImage
-from rayqueue.coordination.machine import COMMAND_BYTES_MAX, MAX_WAIT_MS, CoordinatorMachine, FormatCluster
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.messages import Voter
-from rayqueue.coordination.quorum.status import QuorumStatus
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.controller import COMMAND_BYTES_MAX, COMMANDS, MAX_WAIT_MS, Controller, FormatCluster
+from rayqueue.coordination.metadata import ClusterState, MetadataImage
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout, StorageError
+from rayqueue.protocol import controller as controller_apis
 from rayqueue.protocol.controller import MetadataRequest, RegisterCoordinator
+from rayqueue.raft.messages import Voter
+from rayqueue.raft.raft import QuorumStatus, RaftConfig
 from rayqueue.storage.files import FileSystem, OsFiles
 
 log = logging.getLogger(__name__)
@@ -47,7 +45,7 @@ STOP_TIMEOUT_S = 10.0
 ACTIVE_TIMEOUT_S = 30.0
 ACTIVE_RETRY_S = 0.01
 # An entry is never split, and with what is around it must fit into a message (framed_socket.MESSAGE_BYTES_MAX).
-QUORUM = QuorumConfig(entry_bytes_max=COMMAND_BYTES_MAX + (1 << 20))
+QUORUM = RaftConfig(entry_bytes_max=COMMAND_BYTES_MAX + (1 << 20))
 
 
 class Coordinator:
@@ -137,7 +135,7 @@ class Coordinator:
         """
         if self._loop.node is None:
             raise self._loop.refusal()
-        return self._loop.node.quorum.status()
+        return self._loop.node.raft.status()
 
     def _start(self) -> None:
         if until_it_listens(self._listen_somewhere, self.progress, self._stopping) is None:
@@ -177,7 +175,11 @@ class Coordinator:
             identity=who,
             actions={
                 "metadata": typed(MetadataRequest, self._metadata),
-                **{name: typed(command.request, self.ask) for name, command in COMMANDS.items()},
+                **{
+                    name.lower(): typed(api.request, self.ask)
+                    for name, api in vars(controller_apis).items()
+                    if getattr(api, "request", None) in COMMANDS
+                },
             },
             exchanges={
                 "watch": self._hub.serve,
@@ -267,7 +269,7 @@ class Coordinator:
         self._driver.post(call)
         return self._calls.wait(call, MAX_WAIT_MS / 1000 + STOP_TIMEOUT_S)
 
-    def look(self, at: Callable[[ClusterState, CoordinatorMachine], Any]) -> Any:
+    def look(self, at: Callable[[ClusterState, Controller], Any]) -> Any:
         """Runs `at(state, machine)` between two events.
 
         Raises:
@@ -294,9 +296,9 @@ class Coordinator:
             NotController: this coordinator is not active. BrokerNotAvailable: it does not serve at present.
         """
 
-        def tell(_: ClusterState, machine: CoordinatorMachine) -> ClusterOverview:
+        def tell(_: ClusterState, machine: Controller) -> ClusterOverview:
             assert self._loop.node is not None
-            return describe(machine, self._loop.node.quorum.status(), self.options, self.token, self._placer)
+            return describe(machine, self._loop.node.raft.status(), self.options, self.token, self._placer)
 
         return self.look(tell)  # type: ignore[no-any-return]  # as `tell` gave it
 
@@ -320,7 +322,7 @@ class Coordinator:
     def registration(self) -> RegisterCoordinator | None:
         """How this process registers; None while there is nothing to register with."""
         options, directory = self.options, self._directory
-        if not directory.cluster_id:
+        if not directory.cluster_id or self._loop.node is None:
             return None
         return RegisterCoordinator(
             options.coordinator_id,

@@ -31,8 +31,7 @@ from rayqueue.actors.processes.ports import bind_server
 from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.records import Record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, RequestTimeout
 from rayqueue.groups.commands import OF_A_GROUP
 from rayqueue.groups.config import GroupConfig

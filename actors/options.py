@@ -5,15 +5,15 @@ from __future__ import annotations
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.cluster_rules import (
+from rayqueue.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
+from rayqueue.coordination.placement import (
     COORDINATOR_PORT_OFFSET,
     DEFAULT_POOL_SIZE_MAX,
     GROUPS_PORT_OFFSET,
     REPLICA_PORT_OFFSET,
 )
-from rayqueue.coordination.quorum.status import QuorumStatus
-from rayqueue.coordination.records import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
 from rayqueue.protocol.controller import MetadataResponse
+from rayqueue.raft.raft import QuorumStatus
 
 LOOPBACK = frozenset({"127.0.0.1", "localhost", "::1"})
 ANY_ADDRESS = frozenset({"0.0.0.0", "::"})

@@ -199,6 +199,7 @@ class AdminClient(AdminGroups):
 
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
+            RequestTimeout: The topic was deleted, but a running broker has not removed its replicas in time.
         """
         names = [topic.name for topic in self._metadata().topics]
         if name not in names:

@@ -17,7 +17,7 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.admin.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.client.admin.status_groups import with_groups
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.cluster_rules import check_cluster_config
+from rayqueue.coordination.topics import check_cluster_config
 from rayqueue.errors import ConfigError
 
 __all__ = [

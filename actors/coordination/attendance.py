@@ -13,7 +13,7 @@ import time
 
 from rayqueue.actors import legacy as codec
 from rayqueue.actors.legacy import ServerExchange
-from rayqueue.coordination.sessions import ACTOR_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
 from rayqueue.protocol.controller import ActiveCoordinator, AttendRequest
 
 # A process that was not heard for so long is forgotten; if it is restarted, it has another incarnation.
@@ -53,7 +53,7 @@ class Attendance:
             with self._lock:
                 del self._exchanges[exchange]
                 if watcher not in self._exchanges.values():  # a process that has ended, most likely
-                    self._heard[watcher] = time.monotonic() - ACTOR_SESSION_MS / 1000
+                    self._heard[watcher] = time.monotonic() - SessionTimeouts.actor_ms / 1000
 
     def announce(self, epoch: int) -> None:
         """This coordinator is the active one: everybody is told, who comes later too."""
@@ -76,4 +76,4 @@ class Attendance:
         with self._lock:
             self._heard = {one: at_s for one, at_s in self._heard.items() if now_s - at_s < FORGET_S}
             silent = {one: int(1000 * (now_s - at_s)) for one, at_s in self._heard.items()}
-        return silent if min(silent.values(), default=ACTOR_SESSION_MS) < ACTOR_SESSION_MS else {}
+        return silent if min(silent.values(), default=SessionTimeouts.actor_ms) < SessionTimeouts.actor_ms else {}

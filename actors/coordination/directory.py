@@ -14,14 +14,14 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.options import CoordinatorOptions
 from rayqueue.actors.processes.alive import AliveServer
 from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json, write_json
 from rayqueue.actors.processes.directory_lock import DirectoryLock
-from rayqueue.coordination.image import MetadataImage
-from rayqueue.coordination.quorum.messages import Membership, Voter, first_entries
-from rayqueue.errors import ClusterMismatch, StorageError
+from rayqueue.coordination.metadata import MetadataImage
+from rayqueue.errors import ClusterMismatch
+from rayqueue.raft.messages import Membership, Voter, first_entries
+from rayqueue.raft.storage import RaftStorage, open_or_rejoin
 from rayqueue.storage.files import FileSystem
 
 Address = tuple[str, int]
@@ -86,7 +86,7 @@ class CoordinatorDirectory:
         if not self.cluster_id:
             self._forming = cluster_id
 
-    def open(self) -> tuple[Voter, QuorumStore] | None:
+    def open(self) -> tuple[Voter, RaftStorage] | None:
         """The copy of the log that lies here; None: there is none, and it has not been said that there should be.
 
         Raises:
@@ -94,16 +94,18 @@ class CoordinatorDirectory:
         """
         me = Voter(self._options.coordinator_id, self.identity.directory_id)
         first = first_entries(Membership((me,))) if self._forming else []
-        store = QuorumStore(self._files, self.path / "metadata", first)
-        if self.identity.cluster_id and store.empty:
-            raise StorageError(
-                f"{self.path} belongs to cluster {self.identity.cluster_id}, but its metadata log is lost: restore it "
-                "from a copy, or remove this directory if other nodes have the cluster's metadata"
-            )
-        if store.empty and not self._joining:
+        known = bool(self.identity.cluster_id)
+        me, store = open_or_rejoin(self._files, self.path / "metadata", me, first, known, self._new_identity)
+        if store.empty and not self._joining and not known:
             store.close()
             return None
         return me, store
+
+    def _new_identity(self) -> Voter:
+        identity = CoordinatorIdentity(self.cluster_id, uuid.uuid4().hex)
+        write_json(self.path / "identity.json", identity)
+        self.identity = identity
+        return Voter(self._options.coordinator_id, identity.directory_id)
 
     def note(self, image: MetadataImage) -> None:
         """Keeps what the log says of the cluster's id and of where the others are.

@@ -16,21 +16,19 @@ from typing import NamedTuple
 from rayqueue.actors.coordination.attendance import Attendance
 from rayqueue.actors.coordination.open_calls import OpenCalls
 from rayqueue.actors.coordination.quorum_links import QuorumLinks
-from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.coordination.topic_schemas import ArrowSchemas
 from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import node_events as ne
-from rayqueue.coordination.commands.result import Surroundings
-from rayqueue.coordination.events import Call, Publish, Tick, Warn
-from rayqueue.coordination.image import MetadataImage
-from rayqueue.coordination.machine import CoordinatorMachine
+from rayqueue.coordination import node as ne
+from rayqueue.coordination.controller import Call, Controller, LogMessage, Publish, Tick
+from rayqueue.coordination.metadata import MetadataImage
 from rayqueue.coordination.node import CoordinatorNode
-from rayqueue.coordination.quorum import events as qe
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import Membership, Voter
+from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, StorageError
+from rayqueue.raft import messages as qe
+from rayqueue.raft.messages import Membership, Voter
+from rayqueue.raft.raft import RaftConfig, RaftNode
+from rayqueue.raft.storage import RaftStorage
 from rayqueue.validation import validate
 
 log = logging.getLogger(__name__)
@@ -42,9 +40,9 @@ class LogCopy(NamedTuple):
     """An open copy of the metadata log: which it is, its disk, its links to the others, and the quorum's bounds."""
 
     me: Voter
-    store: QuorumStore
+    store: RaftStorage
     links: QuorumLinks
-    config: QuorumConfig
+    config: RaftConfig
 
 
 class CoordinatorLoop:
@@ -70,7 +68,7 @@ class CoordinatorLoop:
         applied: Callable[[MetadataImage], None],
         standing: Callable[[BaseException | str], None],
     ) -> None:
-        self._around = Surroundings(config, ArrowSchemas(), lambda: uuid.uuid4().bytes)
+        self._around = ControllerContext(config, ArrowSchemas(), lambda: uuid.uuid4().bytes)
         self._address = address
         self._hub = hub
         self._attendance = attendance
@@ -85,10 +83,10 @@ class CoordinatorLoop:
         self.node: CoordinatorNode | None = None
 
     @property
-    def machine(self) -> CoordinatorMachine | None:
+    def machine(self) -> Controller | None:
         """What takes commands; None unless this coordinator is the active one."""
         node = self.node  # other threads ask too
-        return node.machine if node else None
+        return node.controller if node else None
 
     @property
     def image(self) -> MetadataImage:
@@ -132,7 +130,7 @@ class CoordinatorLoop:
             if copy is None:
                 self._standing("empty")
                 return
-            quorum = QuorumMachine(copy.me, copy.store.stored, copy.config, Random(), now_ms)
+            quorum = RaftNode(copy.me, copy.store.state, copy.config, Random(), now_ms)
             self.node = CoordinatorNode(quorum, self._around, self._address(), self._attendance.silent_ms)
             self._standing(_waiting(quorum))
             self._run([], now_ms, wall_ms)
@@ -160,7 +158,7 @@ class CoordinatorLoop:
             return BrokerNotAvailable("this coordinator is about to open its metadata log: try again")
         if self.node is None:
             return BrokerNotAvailable("this coordinator holds no cluster yet: rayqueue.start() makes one; try again")
-        return self.node.refusal()
+        return self.node.not_controller_error()
 
     def _run(self, taken: Sequence[ne.Event], now_ms: int, wall_ms: int) -> None:
         """Steps the node until nothing is left to do at this time."""
@@ -177,10 +175,10 @@ class CoordinatorLoop:
                     elif isinstance(effect, qe.DiskEffect):
                         writes.append(effect)
                     else:
-                        self._tell(effect, node.quorum)
+                        self._tell(effect, node.raft)
                 validate(node)
             events = [qe.Persisted(copy.store.write(writes))] if writes else []
-        membership = node.quorum.log.membership
+        membership = node.raft.log.membership
         if membership is not self._linked:
             self._linked = membership
             copy.links.keep({*membership.voters, *membership.learners})
@@ -188,18 +186,20 @@ class CoordinatorLoop:
             self._stale = False
             self._on_applied(node.image)
 
-    def _tell(self, news: ne.News, quorum: QuorumMachine) -> None:
+    def _tell(self, news: ne.Notification, quorum: RaftNode) -> None:
         match news:
-            case ne.Answer(call=call, answer=answer):
+            case ne.Respond(call=call, response=answer):
                 self._calls.answer(call, answer)
-            case ne.Replayed(records=records):
+            case ne.RecordsCommitted(records=records):
                 self._hub.append(records)
                 self._stale = True
-            case ne.Restored(records=records, end=end):
+            case ne.SnapshotLoaded(records=records, end=end):
                 self._hub.start_from(records, end)
                 self._stale = True
-            case ne.Snapshotted(records=records):
+            case ne.SnapshotCreated(records=records):
                 self._hub.keep_snapshot(records)
+            case ne.Halted(error=error):
+                self._standing(error)
             case Publish(end=end):
                 self._hub.publish(end)
             case ne.Activated(epoch=epoch, end=end):
@@ -215,17 +215,15 @@ class CoordinatorLoop:
                 log.info("coordinator epoch %d: %s", epoch, f"{leader} leads" if leader else "nobody leads")
                 if leader is not None and leader != quorum.me:
                     self._standing("standby")
-            case ne.Note(message=message):
-                log.info("%s", message)
-            case Warn(message=message):
-                log.error("%s", message)
+            case LogMessage(level=level, message=message):
+                log.log(level, "%s", message)
 
     def _retire(self) -> None:
         self._hub.stop_serving()
         self._attendance.retire()
 
 
-def _waiting(quorum: QuorumMachine) -> BrokerNotAvailable:
+def _waiting(quorum: RaftNode) -> BrokerNotAvailable:
     """Who has to be there, in words."""
     voters = sorted(voter.coordinator_id for voter in quorum.log.membership.voters)
     who = "the coordinators that there are, to join them"

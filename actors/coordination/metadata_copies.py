@@ -17,11 +17,11 @@ from pathlib import Path
 
 import msgspec
 
-from rayqueue.actors.coordination.quorum_store import read_stored
 from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json
-from rayqueue.coordination.quorum.log import QuorumLog
-from rayqueue.coordination.quorum.messages import Membership, Voter
 from rayqueue.errors import RayQueueError
+from rayqueue.raft.log import RaftLog
+from rayqueue.raft.messages import Membership, Voter
+from rayqueue.raft.storage import read_state
 from rayqueue.storage.files import OsFiles
 
 log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ def read_copy(data_dir: str, coordinator_id: int) -> Copy:
     try:
         identity = read_json(directory / "identity.json", CoordinatorIdentity)
         me = Voter(coordinator_id, identity.directory_id if identity else "")
-        stored = QuorumLog(read_stored(OsFiles(), directory / "metadata"))
+        stored = RaftLog(read_state(OsFiles(), directory / "metadata"))
         return Copy(me, (stored.last_epoch, stored.end), stored.membership)
     except (OSError, RayQueueError) as error:
         log.warning("%s cannot be read: %s", directory, error)

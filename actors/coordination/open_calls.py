@@ -7,7 +7,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError  # the builtin
 from itertools import count
 from typing import Any
 
-from rayqueue.coordination.events import Call
+from rayqueue.coordination.controller import Call
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout
 
 CALLS_MAX = 1_024

@@ -6,11 +6,11 @@ from typing import Protocol
 
 from rayqueue.actors.names import broker_name, coordinator_name, group_coordinator_name, replica_name
 from rayqueue.actors.options import ClusterOverview, CoordinatorOptions
-from rayqueue.coordination.machine import CoordinatorMachine
-from rayqueue.coordination.quorum.status import QuorumStatus
-from rayqueue.coordination.views import brokers_in_use, describe_cluster
+from rayqueue.coordination.controller import Controller
+from rayqueue.coordination.metadata import brokers_in_use, describe_cluster
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.controller import MetadataRequest
+from rayqueue.raft.raft import QuorumStatus
 
 
 class BrokerPlacer(Protocol):
@@ -40,7 +40,7 @@ class BrokerPlacer(Protocol):
 
 
 def describe(
-    machine: CoordinatorMachine,
+    machine: Controller,
     quorum: QuorumStatus,
     options: CoordinatorOptions,
     token: str | None,
@@ -59,7 +59,7 @@ def describe(
         metadata=describe_cluster(state, request, machine.end, machine.address, machine.epoch),
         brokers=brokers,
         replica_actors=actors,
-        watching=[incarnation for incarnation in incarnations if machine.is_watching(incarnation)],
+        watching=[incarnation for incarnation in incarnations if machine.has_session(incarnation)],
         missing=_missing(machine, quorum, options.name, placer),
         problems=sorted(placer.problems.values()) if placer else [],
         coordinators=[record for _, record in sorted(state.coordinators.items())],
@@ -67,12 +67,10 @@ def describe(
     )
 
 
-def _missing(
-    machine: CoordinatorMachine, quorum: QuorumStatus, name: str, placer: BrokerPlacer | None
-) -> dict[str, str]:
+def _missing(machine: Controller, quorum: QuorumStatus, name: str, placer: BrokerPlacer | None) -> dict[str, str]:
     """Actors that are wanted and do not serve yet, with the reason."""
     state = machine.state
-    running = {broker.broker_id for broker in state.brokers.values() if machine.is_watching(broker.incarnation)}
+    running = {broker.broker_id for broker in state.brokers.values() if machine.has_session(broker.incarnation)}
     missing: dict[str, str] = {}
     if placer is not None:
         voters = {voter.coordinator_id for voter in quorum.membership.voters}
@@ -81,12 +79,12 @@ def _missing(
     for broker_id in sorted(running):
         for slot in range(state.brokers[broker_id].pool_size):
             actor = state.replica_actors.get((broker_id, slot))
-            if actor is None or not machine.is_watching(actor.incarnation):
+            if actor is None or not machine.has_session(actor.incarnation):
                 missing[replica_name(name, broker_id, slot)] = "has not registered"
-            elif not machine.leads(actor):
+            elif not machine.is_ready(actor):
                 missing[replica_name(name, broker_id, slot)] = "is opening its partitions"
     for broker_id in sorted(running & state.group_brokers()):
         serves = state.group_actors.get(broker_id)
-        if serves is None or not machine.is_watching(serves.incarnation):
+        if serves is None or not machine.has_session(serves.incarnation):
             missing[group_coordinator_name(name, broker_id)] = "has not registered"
     return missing

@@ -16,9 +16,8 @@ import msgspec
 from rayqueue.actors import legacy as codec
 from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello, ServerExchange
 from rayqueue.backoff import doubled
-from rayqueue.coordination.quorum.events import PeerLost
-from rayqueue.coordination.quorum.messages import AnyMessage, Voter, decode_message, encode
 from rayqueue.errors import RayQueueError
+from rayqueue.raft.messages import AnyMessage, PeerLost, Voter, decode_message, encode
 
 log = logging.getLogger(__name__)
 

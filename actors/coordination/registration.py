@@ -9,7 +9,7 @@ from typing import Protocol
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.backoff import doubled
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState
 from rayqueue.errors import ProcessReplaced, RayQueueError
 from rayqueue.protocol.controller import RegisterCoordinator, Registered
 

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from rayqueue.actors import legacy as codec
 from rayqueue.actors.coordination.published_log import PublishedLog
 from rayqueue.actors.legacy import ServerExchange
-from rayqueue.coordination.events import Applied, Stalled, WatchEnded, WatchStarted
-from rayqueue.coordination.node_events import WatchNews
+from rayqueue.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
+from rayqueue.coordination.node import SessionEvent
 from rayqueue.errors import NotController
 from rayqueue.protocol.controller import (
     BEAT_INTERVAL_MS,
@@ -52,7 +52,7 @@ class WatchHub:
 
     def __init__(
         self,
-        tell: Callable[[WatchNews], None],
+        tell: Callable[[SessionEvent], None],
         beat_interval_s: float = BEAT_INTERVAL_MS / 1000,
         timeout_s: float = SESSION_TIMEOUT_MS / 1000,
     ) -> None:
@@ -134,11 +134,11 @@ class WatchHub:
                 stream.heard_s = time.monotonic()
                 if applied > stream.applied:
                     stream.applied = applied
-                    self._tell(WatchNews(stream.epoch, Applied(stream.watcher, applied)))
+                    self._tell(SessionEvent(stream.epoch, Applied(stream.watcher, applied)))
         finally:
             with self._changed:
                 self._streams.remove(stream)
-            self._tell(WatchNews(stream.epoch, WatchEnded(stream.watcher)))
+            self._tell(SessionEvent(stream.epoch, SessionClosed(stream.watcher)))
 
     def _begin(self, exchange: ServerExchange, request: WatchRequest) -> _Stream:
         with self._changed:
@@ -147,7 +147,7 @@ class WatchHub:
             index = self._log.first_for(request.index)
             stream = _Stream(exchange, request.watcher, self._epoch, index)
             # The machine is told before anything is sent: a watcher that was sent something has to count as there.
-            self._tell(WatchNews(stream.epoch, WatchStarted(stream.watcher)))
+            self._tell(SessionEvent(stream.epoch, SessionOpened(stream.watcher)))
             exchange.on_idle = self._idle
             self._streams.append(stream)
             self._wake()
@@ -170,7 +170,7 @@ class WatchHub:
                 log_ = _Batches(self._log, self._end, self._epoch)
             now_s = time.monotonic()
             if now_s - due_s > self._timeout_s / 2:
-                self._tell(WatchNews(log_.epoch, Stalled()))
+                self._tell(SessionEvent(log_.epoch, Stalled()))
                 for stream in streams:
                     stream.heard_s = now_s  # what they said meanwhile is still to be read
             due_s = min((self._look(stream, log_, now_s) for stream in streams), default=now_s + self._beat_interval_s)

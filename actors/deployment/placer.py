@@ -27,14 +27,19 @@ from rayqueue.actors.deployment.nodes import (
     report_of,
 )
 from rayqueue.actors.options import ANY_ADDRESS, LOOPBACK, BrokerOptions, CoordinatorOptions, Logging
-from rayqueue.coordination.cluster_rules import DEFAULT_POOL_SIZE_MAX
-from rayqueue.coordination.coordinator_places import Coordinators, plan_coordinators
-from rayqueue.coordination.machine import CoordinatorMachine
-from rayqueue.coordination.quorum.messages import Voter
-from rayqueue.coordination.quorum.status import QuorumStatus
-from rayqueue.coordination.reconcile import NodeView, Wanted, plan
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.controller import Controller
+from rayqueue.coordination.metadata import ClusterState
+from rayqueue.coordination.placement import (
+    DEFAULT_POOL_SIZE_MAX,
+    BrokerCount,
+    CoordinatorView,
+    NodeView,
+    plan_brokers,
+    plan_coordinators,
+)
 from rayqueue.errors import BrokerNotAvailable, ConfigError, NotController, RayQueueError
+from rayqueue.raft.messages import Voter
+from rayqueue.raft.raft import QuorumStatus
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +70,7 @@ class RayPlacer:
         self._coordinator = coordinator
         self._start_broker = start_broker
         self._start_coordinator = start_coordinator
-        self._wanted = Wanted.of(coordinator.options.brokers)
+        self._wanted = BrokerCount.of(coordinator.options.brokers)
         self._nodes = {node.node_id: node for node in nodes}
         self._asked: dict[str, Any] = {}  # those that are being looked at
         self._look_again_s = 0.0
@@ -90,13 +95,13 @@ class RayPlacer:
             self._thread.join(2 * INTERVAL_S)
 
     def want(self, brokers: int | None) -> None:
-        """Wanted besides: at least so many brokers, or (None) one on every node. There are never fewer."""
-        self._wanted = self._wanted.more(brokers)
+        """BrokerCount besides: at least so many brokers, or (None) one on every node. There are never fewer."""
+        self._wanted = self._wanted.merge(brokers)
         self._looked = False
         self._wake.set()
 
     def missing_coordinators(self, voters: set[int]) -> dict[int, str]:
-        """Coordinators that should vote and do not, and where."""
+        """CoordinatorView that should vote and do not, and where."""
         return {
             one: f"on node {node_id[:8]} does not vote yet"
             for one, node_id in self._coordinators.items()
@@ -148,7 +153,7 @@ class RayPlacer:
         self._look_at_new_nodes(addresses, there.cluster_id)
         views = [NodeView(node_id, frozenset(report.brokers)) for node_id, report in self._nodes.items()]
         wanted, running = self._wanted, there.brokers_running
-        self._assigned = plan(views, {**self._assigned, **running}, running, there.brokers, wanted)
+        self._assigned = plan_brokers(views, {**self._assigned, **running}, running, there.brokers, wanted)
         self._reconcile_coordinators(there, addresses)
         if not self._asked:
             self._looked = self._wanted == wanted
@@ -299,9 +304,9 @@ class _There(NamedTuple):
     cluster_id: str
     brokers: list[int]
     brokers_running: dict[int, str]
-    coordinators: Coordinators
+    coordinators: CoordinatorView
 
 
-def _there(state: ClusterState, machine: CoordinatorMachine, quorum: QuorumStatus) -> _There:
-    running = {i: b.node_id for i, b in state.brokers.items() if machine.is_watching(b.incarnation)}
-    return _There(machine.epoch, state.cluster_id, list(state.brokers), running, Coordinators.of(state, quorum))
+def _there(state: ClusterState, machine: Controller, quorum: QuorumStatus) -> _There:
+    running = {i: b.node_id for i, b in state.brokers.items() if machine.has_session(b.incarnation)}
+    return _There(machine.epoch, state.cluster_id, list(state.brokers), running, CoordinatorView.of(state, quorum))

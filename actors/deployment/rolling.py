@@ -15,7 +15,7 @@ from rayqueue.actors.deployment import handles
 from rayqueue.actors.deployment.lifecycle import STOP_TIMEOUT_S, overview
 from rayqueue.actors.names import broker_name, coordinator_name, is_coordinator
 from rayqueue.actors.options import ClusterOverview, ProcessReport
-from rayqueue.coordination.quorum_tending import SILENT_MS
+from rayqueue.coordination.placement import UNRESPONSIVE_MS
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
 
 log = logging.getLogger(__name__)
@@ -152,7 +152,7 @@ def _missing(seen: ClusterOverview, broker_id: int, but: str) -> str:
     away = [f"broker {b.broker_id} is down" for b in seen.metadata.brokers if not b.alive]
     processes = [f"{what} {why}" for what, why in seen.missing.items()]
     # With one away already, none of the others could be stopped without taking the majority along.
-    quiet = seen.quorum.silent_voters(SILENT_MS)
+    quiet = seen.quorum.unresponsive_voters(UNRESPONSIVE_MS)
     behind = [
         f"{topic.name}-{info.partition} has {info.isr} of {info.replicas} in sync"
         for topic in seen.metadata.topics

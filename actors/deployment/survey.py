@@ -32,7 +32,7 @@ from rayqueue.client.admin.cluster_status import (
     process_problems,
 )
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.quorum_tending import SILENT_MS
+from rayqueue.coordination.placement import UNRESPONSIVE_MS
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
@@ -69,7 +69,7 @@ def survey(name: str) -> ClusterStatus:
     problems += process_problems(by_actor, alive_nodes())
     if seen is None:
         return ClusterStatus(name, "", "", False, "", -1, -1, processes, [], problems)
-    problems += seen.problems + seen.quorum.silent_voters(SILENT_MS)
+    problems += seen.problems + seen.quorum.unresponsive_voters(UNRESPONSIVE_MS)
     watching = set(seen.watching)
     serving = {r.incarnation for r in seen.replica_actors if (r.broker_id, r.slot) in running} & watching
     status = ClusterStatus(
@@ -202,6 +202,7 @@ def _topics(seen: ClusterOverview, serving: set[str]) -> list[TopicStatus]:
             removing=info.removing,
             min_isr=int(topic.configs["min.insync.replicas"]),
             unclean=info.unclean_epoch == info.leader_epoch,
+            suspect=info.suspect,
         )
 
     return [TopicStatus(t.name, t.typed, [partition(t, p) for p in t.partitions]) for t in seen.metadata.topics]

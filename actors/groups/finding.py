@@ -7,7 +7,7 @@ import logging
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
 from rayqueue.actors.metadata.follower import MetadataFollower
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState
 from rayqueue.errors import GroupCoordinatorNotAvailable
 from rayqueue.protocol.controller import CreateGroupsTopic, TopicsResponse
 from rayqueue.protocol.groups import FindGroupCoordinator, GroupCoordinatorAddress

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.records import PartitionRecord, Record, RemoveTopicRecord, TopicRecord
-from rayqueue.coordination.state import ClusterState, Topic
+from rayqueue.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, Topic, TopicRecord
 from rayqueue.groups.events import TopicFacts
 
 

@@ -21,8 +21,7 @@ from rayqueue.actors.metadata.beats import Beats
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.coordinator_channel import OPEN_TIMEOUT_S, open_exchange
 from rayqueue.backoff import doubled
-from rayqueue.coordination.records import Record, decode_record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, Record, decode_record
 from rayqueue.errors import CorruptRecord, RayQueueError, RequestTimeout
 from rayqueue.protocol.controller import BEAT_INTERVAL_MS, SESSION_TIMEOUT_MS, MetadataBatch, WatchRequest
 

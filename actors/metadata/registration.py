@@ -16,8 +16,7 @@ from rayqueue.actors.options import BrokerOptions
 from rayqueue.actors.processes.ports import until_it_listens
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.backoff import doubled
-from rayqueue.coordination.records import Record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import ProcessReplaced, RayQueueError
 from rayqueue.protocol.controller import Registered
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.errors import TopicAlreadyExists
 from rayqueue.protocol.controller import (
     CreateTopicsRequest,
     MetadataRequest,
@@ -40,6 +41,6 @@ def answer_metadata(
     created = create(CreateTopicsRequest(specs, AUTO_CREATE_TIMEOUT_MS))
     for result in created.results:
         # Somebody else may have been faster; a name that cannot be created stays missing, which is the answer.
-        if result.error and result.error != "TopicAlreadyExists":
+        if result.error and result.error != TopicAlreadyExists.code:
             log.warning("topic %r is not created: %s", result.name, result.message)
     return read(MetadataRequest(request.topics, max(created.index, request.min_index)))

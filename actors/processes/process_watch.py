@@ -17,7 +17,7 @@ from rayqueue.actors import legacy as codec
 from rayqueue.actors.legacy import PROTOCOL_VERSION, DataCall, DataChannel, Exchange, Hello
 from rayqueue.actors.processes.lock_holder import holder_of, is_stopped, kill
 from rayqueue.actors.processes.misses import Misses
-from rayqueue.coordination.records import GroupActorRecord, ReplicaActorRecord
+from rayqueue.coordination.metadata import GroupActorRecord, ReplicaActorRecord
 from rayqueue.errors import RayQueueError, RequestTimeout
 from rayqueue.protocol.api import Empty
 

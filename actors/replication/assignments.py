@@ -9,9 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rayqueue.config.topic import TopicConfig
-from rayqueue.coordination.records import PartitionRecord, ReplicaActorRecord, UncleanReplica
-from rayqueue.coordination.state import ClusterState
-from rayqueue.coordination.unclean import awaits_logs
+from rayqueue.coordination.metadata import ClusterState, PartitionRecord, ReplicaActorRecord, UncleanReplica
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.replication import events as ev
 
@@ -28,7 +26,7 @@ def actors_of(state: ClusterState, record: PartitionRecord) -> Iterator[ReplicaA
 def assignment_of(state: ClusterState, record: PartitionRecord, me: int) -> ev.Assignment:
     """What the metadata log says of a partition to its replica on broker `me`."""
     incarnations = {actor.broker_id: actor.incarnation for actor in actors_of(state, record)}
-    is_asked = awaits_logs(record) and UncleanReplica(me) in record.unclean
+    is_asked = record.awaits_log_ends and UncleanReplica(me) in record.unclean
     return ev.Assignment(
         record.leader,
         record.leader_epoch,
@@ -36,7 +34,7 @@ def assignment_of(state: ClusterState, record: PartitionRecord, me: int) -> ev.A
         record.replicas,
         record.isr,
         incarnations,
-        report=is_asked or incarnations.get(me) in record.failed,
+        report=is_asked or (me in record.suspect and me in record.isr) or incarnations.get(me) in record.offline,
     )
 
 
@@ -58,7 +56,7 @@ def told_of(state: ClusterState, record: PartitionRecord, me: int, config: Topic
 def is_counted_on(record: PartitionRecord, me: int) -> bool:
     """Whether the replica on broker `me` counts as one that holds all that was acked, and there are others to compare
     it with."""
-    return me in (*record.isr, *record.elr) and len(record.replicas) > 1
+    return me in (*record.isr, *record.elr) and len(record.replicas) > 1 and me not in record.suspect
 
 
 def resignation(record: PartitionRecord, me: int, incarnation: str, lost: bool) -> ev.Resign | None:
@@ -68,6 +66,6 @@ def resignation(record: PartitionRecord, me: int, incarnation: str, lost: bool) 
     Args:
         incarnation: of its process.
     """
-    if me not in (*record.isr, *record.elr) or (incarnation in record.failed and not lost):
+    if me not in (*record.isr, *record.elr) or (incarnation in record.offline and not lost):
         return None
     return ev.Resign(record.leader_epoch, lost=lost, partition_epoch=record.partition_epoch)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError, from_code
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     AlterPartition,
@@ -22,6 +22,7 @@ from rayqueue.protocol.controller import (
     LogEnd,
     ReportLogEnds,
     Resignation,
+    ResignReason,
     ResignRequest,
 )
 from rayqueue.replication import events as ev
@@ -34,6 +35,13 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 3.0
 RETRY_S = 0.1
+
+
+def reason_of(resign: ev.Resign) -> ResignReason:
+    """Converts the effect's flags to the reason in the request."""
+    if resign.disk_full:
+        return ResignReason.CANNOT_WRITE
+    return ResignReason.SUSPECT if resign.lost else ResignReason.OFFLINE
 
 
 class CoordinatorRequests:
@@ -121,7 +129,7 @@ class CoordinatorRequests:
         try:
             request = AlterPartitionsRequest(*self._who, changes)
             answer = self._channel.call("alter_partitions", request, AlterPartitionsResponse, TIMEOUT_S)
-            errors = answer.errors
+            errors = [type(from_code(code, "")).__name__ if code else "" for code in answer.errors]
         except RayQueueError as error:
             if error.retriable:
                 raise
@@ -140,7 +148,7 @@ class CoordinatorRequests:
         if not reports:
             return
         logs = [
-            LogEnd(p.topic_id, p.partition, told.leader_epoch, told.last_epoch, told.log_end, p.log.lacks_records)
+            LogEnd(p.topic_id, p.partition, told.leader_epoch, told.last_epoch, told.log_end)
             for p, told in reports.items()
         ]
         try:
@@ -159,7 +167,7 @@ class CoordinatorRequests:
         if not resigned:
             return
         asked = [
-            Resignation(p.topic_id, p.partition, e.leader_epoch, e.disk_full, e.lost, e.partition_epoch)
+            Resignation(p.topic_id, p.partition, e.leader_epoch, reason_of(e), e.partition_epoch)
             for p, e in resigned.items()
         ]
         try:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Hashable
 
 from rayqueue.actors.driver import boot_ms
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState
 from rayqueue.replication.token_bucket import TokenBucket
 
 Key = tuple[bytes, int]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from rayqueue.actors.replication.partition_locks import Key, PartitionInUse, PartitionLocks
 from rayqueue.actors.replication.removal import Removal
-from rayqueue.coordination.state import ClusterState, Topic
+from rayqueue.coordination.metadata import ClusterState, Topic
 from rayqueue.storage.durability import discarded
 from rayqueue.storage.files import OsFiles
 

@@ -20,14 +20,15 @@ from rayqueue.actors.replication.assignments import Told, is_counted_on, resigna
 from rayqueue.actors.replication.hosted_partition import HostedPartition
 from rayqueue.actors.replication.partition_directories import PartitionDirectories
 from rayqueue.actors.replication.partition_locks import Key, PartitionInUse, PartitionLocks
-from rayqueue.coordination.records import (
+from rayqueue.coordination.metadata import (
+    ClusterState,
     ConfigRecord,
     PartitionRecord,
     Record,
     RemoveTopicRecord,
     ReplicaActorRecord,
+    Topic,
 )
-from rayqueue.coordination.state import ClusterState, Topic
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, StorageError, UnknownTopicOrPartition
 from rayqueue.protocol.schemas import deserialize_schema
 from rayqueue.replication.limits import Limits

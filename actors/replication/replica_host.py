@@ -36,8 +36,7 @@ from rayqueue.actors.replication.replica_hands import CompactionDone, CutDone, L
 from rayqueue.actors.replication.start_mark import StartMark
 from rayqueue.actors.replication.turn_end import TurnEnd
 from rayqueue.backoff import earlier
-from rayqueue.coordination.records import Record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.protocol.controller import RegisterReplicaActor
 from rayqueue.protocol.replica import FollowHello, ProduceResult
 from rayqueue.replication import events as ev
@@ -170,9 +169,8 @@ class ReplicaHost:
             self.incarnation,
             options.advertised_host,
             port,
-            self._unclean,
-            self._mark.before,
             options.pool_size,
+            self._unclean,
             self._mark.taken,
         )
         self._registration.send("register_replica_actor", request)

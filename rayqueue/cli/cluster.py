@@ -211,6 +211,7 @@ def _topic_status(topic: TopicDescription) -> TopicStatus:
             removing=p.removing,
             min_isr=int(topic.configs["min.insync.replicas"]),
             unclean=p.unclean_epoch == p.leader_epoch,
+            suspect=p.suspect,
         )
         for p in topic.partitions
     ]

@@ -1,1 +1,8 @@
-"""Coordination: the cluster's metadata as records, their replay, the commands that make them, and placement. Pure."""
+"""The cluster's metadata and the controller that changes it. Nothing in this package does I/O or reads a clock.
+
+* `metadata`: the records of the metadata log, and the state that results from replaying them.
+* `controller`: the state machine that turns requests and timeouts into records.
+* `partitions`, `topics`, `brokers`: the controller's rules and request handlers.
+* `placement`: which brokers get a new partition, and which nodes run brokers and coordinators.
+* `node`: one coordinator, which joins the controller to Raft.
+"""

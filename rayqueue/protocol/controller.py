@@ -1,13 +1,22 @@
-"""The RPCs of coordinators, and the metadata RPCs of brokers."""
+"""The RPCs of coordinators, and the metadata RPCs of brokers.
+
+An `error` field has the numeric code of a class in `rayqueue.errors`, or 0 for success.
+"""
 
 from __future__ import annotations
+
+import enum
 
 import msgspec
 
 from rayqueue.protocol.api import Api, Empty
 
+# --- Metadata ---
+
 
 class BrokerInfo(msgspec.Struct, array_like=True):
+    """A registered broker. `alive` is false while it is fenced."""
+
     broker_id: int
     host: str
     port: int
@@ -17,7 +26,7 @@ class BrokerInfo(msgspec.Struct, array_like=True):
 
 
 class Endpoint(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
-    """A process of a replica actor: where it listens, and who it must be."""
+    """The address of a replica actor, and the incarnation that must be listening there."""
 
     broker_id: int
     host: str
@@ -26,12 +35,19 @@ class Endpoint(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
 
 
 class PartitionInfo(msgspec.Struct, array_like=True):
-    """Attributes:
-    leader: broker id or -1; host, port, incarnation: the leader's replica actor.
-    followers: those of the other replicas in sync, which consumers on their host may read from.
-    elr: eligible to lead, though not in sync.
-    adding, removing: of the replicas, those that a reassignment adds and will remove.
-    unclean_epoch: the last leader epoch that began with an unclean election, or -1.
+    """The metadata of a partition. All lists of integers contain broker ids.
+
+    Attributes:
+        leader: The broker id of the leader, or -1.
+        host: The host of the leader's replica actor, or "". `port` and `incarnation` describe the same actor.
+        followers: The online in-sync followers. A consumer on the same host can read from them.
+        elr: The eligible leader replicas.
+        adding: The replicas that a reassignment is adding.
+        removing: The replicas that a reassignment will remove.
+        unclean_epoch: The last leader epoch that began with an unclean election, or -1.
+        suspect: The replicas that reported corrupt or missing data and have not recovered yet.
+        leader_online: Whether the leader is unfenced and can open its log. The last in-sync replica remains the leader
+            while it is down, and this field is then false.
     """
 
     partition: int
@@ -47,36 +63,48 @@ class PartitionInfo(msgspec.Struct, array_like=True):
     adding: list[int] = []
     removing: list[int] = []
     unclean_epoch: int = -1
+    suspect: list[int] = []
+    leader_online: bool = True
 
     @property
     def leader_endpoint(self) -> Endpoint | None:
-        """The replica actor that leads it; None: there is none, or nobody knows where."""
+        """The leader's replica actor, or `None` if there is no leader or its address is unknown."""
         return Endpoint(self.leader, self.host, self.port, self.incarnation) if self.leader >= 0 and self.host else None
 
     @property
     def under_replicated(self) -> bool:
-        """Whether a replica is not in sync, but for those that are just being added."""
+        """Whether a replica is out of sync. Replicas that are being added do not count."""
         return not set(self.replicas) - set(self.adding) <= set(self.isr)
 
 
 class TopicInfo(msgspec.Struct, array_like=True):
-    """Attributes: schema: IPC-serialised Arrow schema as it stands on disk; key_column: of a typed topic, or ""."""
+    """The metadata of a topic.
+
+    Attributes:
+        schema: The Arrow schema of the log, in IPC format.
+        typed: Whether the user provided a schema.
+        key_column: The key column of a typed topic, or "".
+        configs: The effective value of every setting, by dotted name.
+        overrides: The names of the settings that were set on this topic.
+    """
 
     name: str
     topic_id: bytes
     schema: bytes
     typed: bool
     key_column: str
-    configs: dict[str, str]  # effective values, Kafka's names
+    configs: dict[str, str]
     partitions: list[PartitionInfo]
-    overrides: list[str] = []  # names of the configs that were set on the topic itself
+    overrides: list[str] = []
 
 
 class MetadataRequest(msgspec.Struct, array_like=True):
-    """Attributes:
-    topics: names, or None for all.
-    min_index: wait (shortly) until the broker's image is this new.
-    auto_create: create what is missing, where `auto.create.topics.enable` is on.
+    """Requests the brokers and some or all topics.
+
+    Attributes:
+        topics: The topic names, or `None` for all topics.
+        min_index: The server waits briefly until it has replayed this many metadata records.
+        auto_create: Whether to create missing topics, if `auto.create.topics.enable` is set.
     """
 
     topics: list[str] | None
@@ -85,10 +113,10 @@ class MetadataRequest(msgspec.Struct, array_like=True):
 
 
 class MetadataResponse(msgspec.Struct, array_like=True):
-    """Topics that do not exist are left out."""
+    """The metadata after `index` records. Topics that do not exist are omitted."""
 
     cluster_id: str
-    index: int  # of the metadata log
+    index: int
     brokers: list[BrokerInfo]
     coordinator_host: str
     coordinator_port: int
@@ -97,17 +125,22 @@ class MetadataResponse(msgspec.Struct, array_like=True):
 
 
 class ChangeResponse(msgspec.Struct, array_like=True):
-    """How answers to commands begin. index: of the metadata log, from which on the change is seen."""
+    """The base of responses to changes. Metadata with at least this `index` includes the change."""
 
     index: int
+
+
+# --- Topics ---
 
 
 class TopicSpec(msgspec.Struct, array_like=True):
     """A topic to create.
 
     Attributes:
-        replication_factor: -1: the default. schema: IPC-serialised user schema, b"" for Kafka's record.
-        topic_id: 16 random bytes, by which a request is known when it comes again; b"": the coordinator draws them.
+        partitions: The number of partitions, or -1 for the default.
+        replication_factor: The number of replicas, or -1 for the default.
+        schema: The user's Arrow schema in IPC format, or b"" for an untyped topic.
+        topic_id: 16 random bytes, which make a retry idempotent. If it is empty, the controller chooses the id.
     """
 
     name: str
@@ -120,52 +153,60 @@ class TopicSpec(msgspec.Struct, array_like=True):
 
 
 class CreateTopicsRequest(msgspec.Struct, array_like=True):
+    """Creates topics. Each succeeds or fails independently."""
+
     topics: list[TopicSpec]
     timeout_ms: int = 30_000
 
 
 class NamedError(msgspec.Struct, array_like=True):
-    """The outcome for one topic; error == "" is success."""
+    """The result for one topic or partition."""
 
     name: str
-    error: str = ""
+    error: int = 0
     message: str = ""
 
 
 class TopicsResponse(ChangeResponse):
-    """An outcome for each topic of the request."""
+    """One result for each topic of the request. `RequestTimeout` means that the change is committed but incomplete."""
 
     results: list[NamedError]
 
 
 class CreateGroupsTopic(msgspec.Struct, array_like=True):
-    """Creates the topic of groups, as the cluster's settings say; answered by TopicsResponse: TopicAlreadyExists is
-    none of the outcomes."""
+    """Creates the offsets topic from the cluster's settings. It succeeds if the topic already exists."""
 
     timeout_ms: int = 30_000
 
 
 class DeleteTopicsRequest(msgspec.Struct, array_like=True):
+    """Deletes topics. Each succeeds or fails independently."""
+
     names: list[str]
     timeout_ms: int = 30_000
 
 
 class CreatePartitionsRequest(msgspec.Struct, array_like=True):
+    """Increases the total number of partitions of a topic to `partitions`."""
+
     name: str
-    partitions: int  # the new total
+    partitions: int
     timeout_ms: int = 30_000
 
 
 class AlterConfigRequest(msgspec.Struct, array_like=True):
-    """Attributes: configs: new values; None takes an override away."""
+    """Changes settings of a topic. A value of `None` removes the override."""
 
     name: str
     configs: dict[str, str | None]
     timeout_ms: int = 30_000
 
 
+# --- Partitions ---
+
+
 class AlterPartition(msgspec.Struct, array_like=True):
-    """A leader's wish for one partition. isr: (broker id, incarnation) of each member, itself included."""
+    """A proposed ISR, as the broker id and the incarnation of each member, including the leader."""
 
     topic_id: bytes
     partition: int
@@ -175,7 +216,7 @@ class AlterPartition(msgspec.Struct, array_like=True):
 
 
 class AlterPartitionsRequest(msgspec.Struct, array_like=True):
-    """From the process of a replica actor that leads all of them."""
+    """Proposes ISR changes for partitions that the sending replica actor leads."""
 
     broker_id: int
     slot: int
@@ -184,32 +225,42 @@ class AlterPartitionsRequest(msgspec.Struct, array_like=True):
 
 
 class AlterPartitionsResponse(ChangeResponse):
-    """Attributes: errors: by name, one a partition, "" where it was done; what was done is in the metadata log."""
+    """One error code for each proposal. The leader learns the new ISR from the metadata log."""
 
-    errors: list[str]
+    errors: list[int]
+
+
+class ResignReason(enum.IntEnum):
+    """The reason why a replica resigns."""
+
+    # The disk is full, or a disk operation has exceeded its deadline. The replica leaves the ISR if another member is
+    # connected.
+    CANNOT_WRITE = 0
+    # The log cannot be opened, but it is not corrupt. The replica is treated as fenced until it sends `ReportLogEnds`
+    # or restarts.
+    OFFLINE = 1
+    # The log has corrupt or missing data. See `coordination.partitions.mark_suspect`.
+    SUSPECT = 2
 
 
 class Resignation(msgspec.Struct, array_like=True):
-    """A replica that cannot write asks not to be waited for: it leaves the ISR, and another leads if it did.
+    """Asks the controller to remove a replica from the ISR, and to elect another leader if necessary.
 
     Attributes:
-        disk_full: it leads on where nobody else in sync is there. Else its log has failed: a leader's place is for
-            one in sync or eligible, also one that is yet to return.
-        lost: its log has less than it had, of what was acked: it is no member any more (`coordination.unclean`).
-        partition_epoch: if not -1, this counts only under that epoch: sent again after its answer was lost, it must not
-            take out a replica that is in sync again.
+        leader_epoch: The controller ignores the resignation if the leader epoch has changed.
+        partition_epoch: The same for the partition epoch, unless it is -1. This keeps a delayed retry from removing a
+            replica that has rejoined the ISR.
     """
 
     topic_id: bytes
     partition: int
     leader_epoch: int
-    disk_full: bool = False
-    lost: bool = False
+    reason: ResignReason
     partition_epoch: int = -1
 
 
 class ResignRequest(msgspec.Struct, array_like=True):
-    """From the process of a replica actor, whose disk all of them share."""
+    """The resignations of one replica actor."""
 
     broker_id: int
     slot: int
@@ -217,11 +268,41 @@ class ResignRequest(msgspec.Struct, array_like=True):
     partitions: list[Resignation]
 
 
-class ElectLeadersRequest(msgspec.Struct, array_like=True):
-    """Give partitions back to their preferred leaders. keys: (topic id, partition), or None for all.
+class LogEnd(msgspec.Struct, array_like=True):
+    """The end of a replica's log.
 
     Attributes:
-        unclean: instead: where nobody leads, let somebody lead who may lack what was acked (KIP-460).
+        leader_epoch: The partition's leader epoch. The controller ignores the report if it has changed.
+        last_epoch: The leader epoch of the last batch, or -1 if the log is empty.
+        log_end: The log end offset.
+    """
+
+    topic_id: bytes
+    partition: int
+    leader_epoch: int
+    last_epoch: int
+    log_end: int
+
+
+class ReportLogEnds(msgspec.Struct, array_like=True):
+    """Reports logs that are open and healthy.
+
+    A replica sends it if the controller is comparing the logs of unclean replicas, if it is listed as offline, or if it
+    is listed as suspect and is in the ISR.
+    """
+
+    broker_id: int
+    slot: int
+    incarnation: str
+    logs: list[LogEnd]
+
+
+class ElectLeadersRequest(msgspec.Struct, array_like=True):
+    """Elects the preferred leaders.
+
+    Attributes:
+        keys: The topic id and number of each partition, or `None` for all partitions.
+        unclean: Whether to run unclean elections instead, for partitions without an online leader (KIP-460).
     """
 
     keys: list[tuple[bytes, int]] | None
@@ -229,14 +310,14 @@ class ElectLeadersRequest(msgspec.Struct, array_like=True):
 
 
 class ElectLeadersResponse(ChangeResponse):
-    """Attributes: moved: how many changed their leader; errors: by name, one a partition asked for."""
+    """The number of partitions whose leader changed, and one error code for each requested partition."""
 
     moved: int
-    errors: list[str]
+    errors: list[int]
 
 
 class Reassignment(msgspec.Struct, array_like=True):
-    """A partition's replicas as they shall be, the preferred leader first; None: what is under way is cancelled."""
+    """The target replicas of a partition with the preferred leader first, or `None` to cancel its reassignment."""
 
     topic_id: bytes
     partition: int
@@ -244,39 +325,28 @@ class Reassignment(msgspec.Struct, array_like=True):
 
 
 class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
-    """Attributes: throttle: bytes a second at which each replica actor that leads feeds replicas that are being added,
-    for all reassignments from now on; 0: no limit, -1: as it is."""
+    """Starts, replaces or cancels reassignments.
+
+    Attributes:
+        throttle: The bytes per second that each replica actor sends to replicas that are being added. It applies to
+            all reassignments. 0 removes the limit, and -1 keeps the current one.
+    """
 
     changes: list[Reassignment]
     throttle: int = -1
 
 
 class ReassignPartitionsResponse(ChangeResponse):
-    """Attributes: results: one a change, in order; names are topic-partition."""
+    """One result for each change, in order. The names have the form `topic-partition`."""
 
     results: list[NamedError]
 
 
-class ControlledShutdownRequest(msgspec.Struct, array_like=True):
-    """From a broker that is about to end, with its replica actors: others shall lead what they lead.
-
-    The answer waits until the new leaders serve. From then on what it hosts leads nothing and joins no ISR, until the
-    broker's next start.
-    """
-
-    broker_id: int
-    incarnation: str
-    timeout_ms: int = 10_000
-
-
-class ControlledShutdownResponse(ChangeResponse):
-    """Attributes: remaining: partitions that it still leads and others could, but they are not in sync yet."""
-
-    remaining: int
+# --- Processes ---
 
 
 class RegisterCoordinator(msgspec.Struct, array_like=True):
-    """A coordinator's process has started; see CoordinatorRecord. Answered by Registered."""
+    """Registers a coordinator process. See `CoordinatorRecord`."""
 
     coordinator_id: int
     directory_id: str
@@ -287,23 +357,25 @@ class RegisterCoordinator(msgspec.Struct, array_like=True):
 
 
 class RegisterBroker(msgspec.Struct, array_like=True):
+    """Registers a broker process. See `BrokerRecord`."""
+
     broker_id: int
     directory_id: str
     incarnation: str
     host: str
     port: int
     node_id: str
-    pool_size: int  # replica actors of this broker
+    pool_size: int
 
 
 class RegisterReplicaActor(msgspec.Struct, array_like=True):
-    """A new process of a replica actor: it leads nothing until it reads of a new leader epoch in the metadata log.
+    """Registers a replica actor process. It must not act as a leader before it has replayed its registration.
 
     Attributes:
-        unclean: what the process before had written may be lost, where it was not fsynced.
-        before: processes that had this place before, as its directory tells; None: that does not tell.
-        taken: the last of them whose registration was answered; "": not known.
-        pool_size: replica actors of its broker, by which partitions are shared out among them; 0: it does not say.
+        pool_size: The number of replica actors of its broker, which determines the partitions that it hosts.
+        unclean: Whether unsynced writes of the previous process may be lost.
+        previous_incarnation: The last incarnation that registered from this directory and slot, or "". If the
+            controller has another one, the directory may be an older copy, and the restart counts as unclean.
     """
 
     broker_id: int
@@ -311,14 +383,13 @@ class RegisterReplicaActor(msgspec.Struct, array_like=True):
     incarnation: str
     host: str
     port: int
+    pool_size: int
     unclean: bool = False
-    before: list[str] | None = None
-    pool_size: int = 0
-    taken: str = ""
+    previous_incarnation: str = ""
 
 
 class RegisterGroupActor(msgspec.Struct, array_like=True):
-    """A new process of a broker's group coordinator. Answered by Registered."""
+    """Registers the group coordinator process of a broker."""
 
     broker_id: int
     incarnation: str
@@ -326,41 +397,40 @@ class RegisterGroupActor(msgspec.Struct, array_like=True):
     port: int
 
 
-class LogEnd(msgspec.Struct, array_like=True):
-    """Where a replica's log ends, and of which leader epoch its last batch is (-1: it has none). leader_epoch: the
-    partition's, in which nobody leads."""
-
-    topic_id: bytes
-    partition: int
-    leader_epoch: int
-    last_epoch: int
-    log_end: int
-    has_hole: bool = False  # records before its end are missing
+class Registered(ChangeResponse):
+    """The response to every registration."""
 
 
-class ReportLogEnds(msgspec.Struct, array_like=True):
-    """Replicas that started uncleanly, where nobody is left who did not: the highest is to lead."""
+class ControlledShutdownRequest(msgspec.Struct, array_like=True):
+    """Moves the leaders off a broker that is about to stop. The response waits until the new leaders are serving."""
 
     broker_id: int
-    slot: int
     incarnation: str
-    logs: list[LogEnd]
+    timeout_ms: int = 10_000
 
 
-class Registered(ChangeResponse):
-    """The process is registered from `index` on."""
+class ControlledShutdownResponse(ChangeResponse):
+    """`remaining` is the number of partitions that the broker can hand over only after another replica catches up."""
+
+    remaining: int
 
 
 class AllocateProducerIds(msgspec.Struct, array_like=True):
+    """Requests a block of producer ids for a broker."""
+
     broker_id: int
 
 
 class ProducerIdBlock(msgspec.Struct, array_like=True):
+    """`count` consecutive producer ids, starting at `first`."""
+
     first: int
     count: int
 
 
 class InitProducerIdResponse(msgspec.Struct, array_like=True):
+    """The identity of a new idempotent producer."""
+
     producer_id: int
     producer_epoch: int
 
@@ -420,7 +490,7 @@ class ActiveCoordinator(msgspec.Struct, array_like=True):
 class MetadataBatch(msgspec.Struct, array_like=True):
     """An empty one fills a silence. Whole commands, committed.
 
-    Attributes: index: of the first record; records: as `coordination.records` encodes them.
+    Attributes: index: of the first record; records: as `coordination.metadata` encodes them.
     """
 
     index: int

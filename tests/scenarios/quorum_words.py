@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.messages import (
-    FENCE,
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import (
+    LEADER_CHANGE,
     MEMBERSHIP,
-    AppendReply,
     AppendRequest,
+    AppendResponse,
     Entry,
     Membership,
-    SnapshotReply,
     SnapshotRequest,
-    TransferRequest,
+    SnapshotResponse,
+    TimeoutNowRequest,
     Voter,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
     decode_membership,
 )
 
@@ -30,7 +30,7 @@ def who(voter: Voter | None) -> str:
 
 def entry(e: Entry) -> str:
     """An entry as index@epoch and what it is."""
-    if e.kind == FENCE:
+    if e.kind == LEADER_CHANGE:
         return f"{e.index}@{e.epoch} fence"
     if e.kind == MEMBERSHIP:
         return f"{e.index}@{e.epoch} {members(decode_membership(e.payload))}"
@@ -63,28 +63,28 @@ def _said(m: Any) -> str:
         case VoteRequest():
             forced = ", the leader asked me to stand" if m.forced else ""
             return f"vote for me in epoch {m.epoch}: my log ends with {m.last_index}@{m.last_epoch}{forced}"
-        case VoteReply(granted=True, pre=True):
+        case VoteResponse(granted=True, pre=True):
             return f"I would in epoch {m.epoch}"
-        case VoteReply(pre=True):
+        case VoteResponse(pre=True):
             return f"I would not, in epoch {m.epoch}"
-        case VoteReply():
+        case VoteResponse():
             return f"you have my vote in epoch {m.epoch}" if m.granted else f"no vote, in epoch {m.epoch}"
         case AppendRequest():
             what = f"append {entries(m.entries)} after" if m.entries else "beat after"
             round_ = f", round {m.round}" if m.round else ""
             return f"epoch {m.epoch}: {what} {m.prev_index}@{m.prev_epoch}, committed to {m.commit}{round_}"
-        case AppendReply(rejected=True):
+        case AppendResponse(rejected=True):
             if not m.prev_index:
                 return f"epoch {m.epoch}: yours is over"
             return f"epoch {m.epoch}: I lack {m.prev_index}, look at {m.hint_index}@{m.hint_epoch}"
-        case AppendReply():
+        case AppendResponse():
             return f"epoch {m.epoch}: I have it to {m.match}" + (f", round {m.round}" if m.round else "")
         case SnapshotRequest():
             end = m.offset + len(m.data)
             return f"epoch {m.epoch}: snapshot at {m.index}@{m.last_epoch}, bytes {m.offset} to {end} of {m.total}"
-        case SnapshotReply():
+        case SnapshotResponse():
             return f"epoch {m.epoch}: of the snapshot at {m.index} I have {m.offset} bytes"
-        case TransferRequest():
+        case TimeoutNowRequest():
             return f"epoch {m.epoch}: stand for election now"
     raise AssertionError(m)
 

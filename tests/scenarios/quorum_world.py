@@ -23,14 +23,13 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import Entry, Membership, Voter, first_entries
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import Entry, Membership, Voter, first_entries
+from rayqueue.raft.raft import RaftConfig, RaftNode
 from tests.scenarios import quorum_words as words
 from tests.simulation.quorum.store import QuorumStore
 
-CONFIG = QuorumConfig(snapshot_after_entries=10, kept_entries=2, snapshot_chunk_bytes=16, append_entries_max=8)
+CONFIG = RaftConfig(snapshot_after_entries=10, kept_entries=2, snapshot_chunk_bytes=16, append_entries_max=8)
 _DISK = (ev.PersistVote, ev.Append, ev.Truncate, ev.SaveSnapshot, ev.InstallSnapshot, ev.Compact)
 _ACTIONS = {"adds": ev.Action.ADD_LEARNER, "promotes": ev.Action.PROMOTE, "removes": ev.Action.REMOVE}
 
@@ -41,7 +40,7 @@ class Node:
     def __init__(self, me: Voter, log: list[Entry]) -> None:
         self.me = me
         self.store = QuorumStore(log)
-        self.machine: QuorumMachine | None = None
+        self.machine: RaftNode | None = None
         self.writes: deque[Any] = deque()
         self.stalled = False
         self.state: list[str] = []
@@ -115,7 +114,7 @@ class World:
     def _start(self, i: int) -> None:
         node = self._nodes[i]
         node.state, node.stalled = [], False
-        node.machine = QuorumMachine(node.me, node.store.recovered(), CONFIG, Random(i), self._clock(i))
+        node.machine = RaftNode(node.me, node.store.recovered(), CONFIG, Random(i), self._clock(i))
         self._step(i, ev.Tick())
 
     def _crash(self, i: int) -> None:
@@ -136,7 +135,7 @@ class World:
             case _:
                 raise ValueError(verb)
 
-    def _running(self, i: int) -> QuorumMachine:
+    def _running(self, i: int) -> RaftNode:
         machine = self._nodes[i].machine
         if machine is None:
             raise ValueError(f"{i} does not run")

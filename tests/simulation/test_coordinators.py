@@ -12,7 +12,7 @@ from tests.simulation.quick import soak_but
 # By bug: the kind of fault that shows it soonest, and what goes wrong then.
 CAUGHT = {
     "reads without a majority": ("isolate", "stale"),
-    "commands without room": ("slow network", "refused a proposal"),
+    "commands without room": ("slow network", "rejected a proposal"),
     "given up for ever": ("slow network", "not all vote"),
     "a second try is not known": ("isolate one way", "its own success"),
 }

@@ -11,8 +11,7 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.coordination.quorum.events import Effect
-from rayqueue.coordination.quorum.messages import AnyMessage
+from rayqueue.raft.messages import AnyMessage, Effect
 from tests.simulation.planting import planted
 from tests.simulation.quick import soak_but
 from tests.simulation.quorum.mutants import MUTANTS, RARE
@@ -83,7 +82,7 @@ def test_a_seed_is_one_schedule_in_any_process() -> None:
 
 
 def test_a_failure_says_how_to_have_it_again() -> None:
-    with planted(MUTANTS, "ack-before-appended"):
+    with planted(MUTANTS, "ack-before-fsync"):
         text = Simulation(3).run().describe()
     assert "FAILED at commit" in text and "acknowledges" in text
     assert "python -m tests.simulation 3 --only quorum -v" in text

@@ -11,9 +11,9 @@ import pytest
 
 from rayqueue.client.groups.core import member
 from rayqueue.client.producer.core import lanes
-from rayqueue.coordination.quorum import machine
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
 from rayqueue.protocol.groups import LEAVE_EPOCH, GroupCoordinatorAddress
+from rayqueue.raft import raft
 from rayqueue.replication import follower
 from tests.simulation.partitions.simulation import Simulation as Partitions
 from tests.simulation.quorum.simulation import Simulation as Quorum
@@ -49,9 +49,9 @@ def check(module: ModuleType, made: Transitions) -> None:
     assert from_any <= {after for _, after in made}
 
 
-def test_the_roles_of_a_quorum_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raft_role_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
     run = lambda: [Quorum(seed).run() for seed in range(20)]  # noqa: E731
-    check(machine, made_by(machine.QuorumMachine, "role", role, run, monkeypatch))
+    check(raft, made_by(raft.RaftNode, "role", role, run, monkeypatch))
 
 
 @pytest.mark.slow

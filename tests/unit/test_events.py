@@ -10,9 +10,9 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.coordination import events as of_coordinator
-from rayqueue.coordination.quorum import events as of_quorum
+from rayqueue.coordination import controller as of_coordinator
 from rayqueue.groups import events as of_groups
+from rayqueue.raft import messages as of_quorum
 from rayqueue.replication import events as of_replicas
 
 ROOT = Path(__file__).resolve().parents[2]

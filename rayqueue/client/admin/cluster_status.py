@@ -64,6 +64,7 @@ class PartitionStatus:
         removing: The replicas that a reassignment will remove.
         min_isr: The topic's `min.insync.replicas`.
         unclean: Whether the leader was chosen in an unclean election, and may lack acknowledged records.
+        suspect: The replicas that found corrupt or missing data and have not recovered yet.
     """
 
     partition: int
@@ -77,6 +78,7 @@ class PartitionStatus:
     removing: list[int] = field(default_factory=list)
     min_isr: int = 1
     unclean: bool = False
+    suspect: list[int] = field(default_factory=list)
 
     @property
     def under_replicated(self) -> bool:
@@ -93,10 +95,30 @@ class PartitionStatus:
         """Whether a reassignment is in progress."""
         return bool(self.adding or self.removing)
 
+    @property
+    def reassignment_wait(self) -> str:
+        """The reason why the reassignment has not completed, or `""` if there is no reassignment."""
+        if not self.reassigning:
+            return ""
+        if self.removing and (suspect := [replica for replica in self.suspect if replica not in self.removing]):
+            return (
+                f"waiting for the suspect replicas on brokers {_ids(suspect)} to recover, because brokers "
+                f"{_ids(self.removing)} may have the only good copy of some records"
+            )
+        if self.offline:
+            return "waiting for the partition to have a leader"
+        lagging = [replica for replica in self.adding if replica not in self.isr] or [
+            replica for replica in self.replicas if replica not in (*self.isr, *self.removing)
+        ]
+        return (
+            f"waiting for brokers {_ids(lagging)} to catch up" if lagging else "waiting for the replicas to be online"
+        )
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         judged = {"under_replicated": self.under_replicated, "under_min_isr": self.under_min_isr}
-        return {**dataclasses.asdict(self), **judged, "reassigning": self.reassigning}
+        reassignment = {"reassigning": self.reassigning, "reassignment_wait": self.reassignment_wait}
+        return {**dataclasses.asdict(self), **judged, **reassignment}
 
 
 @dataclass(frozen=True)
@@ -211,6 +233,11 @@ class ClusterStatus:
         """The `(topic, partition)` pairs whose leader was chosen in an unclean election."""
         return self._where(lambda p: p.unclean)
 
+    @property
+    def suspect(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that have a replica with corrupt or missing data."""
+        return self._where(lambda p: bool(p.suspect))
+
     def _where(self, holds: Callable[[PartitionStatus], bool]) -> list[tuple[str, int]]:
         return [(t.name, p.partition) for t in self.topics for p in t.partitions if holds(p)]
 
@@ -223,6 +250,7 @@ class ClusterStatus:
             "offline": len(self.offline),
             "reassigning": len(self.reassigning),
             "unclean": len(self.unclean),
+            "suspect": len(self.suspect),
         }
         topics = [
             {"name": t.name, "typed": t.typed, "partitions": [p.to_dict() for p in t.partitions]} for t in self.topics
@@ -266,6 +294,13 @@ class ClusterStatus:
         lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
         if self.more_groups:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
+        waits = [
+            f"{t.name}-{p.partition}: {p.reassignment_wait}" for t in self.topics for p in t.partitions if p.reassigning
+        ]
+        if waits:
+            lines += ["", "Reassignments:"]
+        for wait in waits if verbose else _abbreviate(waits):
+            lines += _wrap(wait, "  - ", "    ", break_long_words=True)
         if self.problems:
             lines += ["", "Problems:"]
         for problem in self.problems:
@@ -311,7 +346,9 @@ class ClusterStatus:
                 "none" if p.leader < 0 else f"{p.leader} (offline)" if p.offline else p.leader,
                 p.leader_epoch,
                 _replicas(p),
-                _ids(p.isr) + (f" (eligible {_ids(p.elr)})" if p.elr else ""),
+                _ids(p.isr)
+                + (f" (eligible {_ids(p.elr)})" if p.elr else "")
+                + (f" (suspect {_ids(p.suspect)})" if p.suspect else ""),
             )
             for topic in self.topics
             for p in topic.partitions
@@ -358,7 +395,30 @@ def partition_problems(status: ClusterStatus) -> list[str]:
         if partitions:
             names = ", ".join(f"{topic}-{partition}" for topic, partition in partitions[:5])
             problems.append(f"{label}: {names}" + (f" and {len(partitions) - 5} more" if len(partitions) > 5 else ""))
-    return problems
+    suspect = [_suspect_problem(t.name, p) for t in status.topics for p in t.partitions if p.suspect]
+    return problems + _abbreviate(suspect)
+
+
+def _suspect_problem(topic: str, partition: PartitionStatus) -> str:
+    problem = (
+        f"Partition {topic}-{partition.partition} has corrupt or missing data on brokers {_ids(partition.suspect)}."
+    )
+    if partition.leader in partition.suspect:
+        problem += (
+            f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Run "
+            "`rayqueue log salvage` on its directory, or stop it and run an unclean election."
+        )
+    elif partition.offline:
+        problem += " The data will be replicated again when another replica is the leader."
+    else:
+        problem += " The data is being replicated again from the leader."
+    return f"{problem} The reassignment is {partition.reassignment_wait}." if partition.reassigning else problem
+
+
+def _abbreviate(partition_lines: list[str]) -> list[str]:
+    """Keep the first five lines, and replace the others with their number."""
+    omitted = len(partition_lines) - 5
+    return partition_lines[:5] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
 
 
 def _process_name(process: ProcessStatus) -> str:

@@ -44,6 +44,7 @@ class PartitionDescription:
         removing: The replicas that a reassignment will remove.
         elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
         unclean_epoch: The last leader epoch that began with an unclean election, or -1.
+        suspect: The replicas that found corrupt or missing data and have not recovered yet.
     """
 
     partition: int
@@ -62,6 +63,7 @@ class PartitionDescription:
     removing: list[int] = field(default_factory=list)
     elr: list[int] = field(default_factory=list)
     unclean_epoch: int = -1
+    suspect: list[int] = field(default_factory=list)
 
     @property
     def records(self) -> int | None:
@@ -228,7 +230,7 @@ class ClusterDescription:
         metadata_index: The broker's position in the metadata log.
         topics: The number of topics.
         partitions: The number of partitions, including those of internal topics.
-        without_leader: The partitions without a leader, as sorted `topic-partition` strings.
+        without_leader: The partitions without an online leader, as sorted `topic-partition` strings.
         under_replicated: The partitions with an out-of-sync replica, as sorted `topic-partition` strings.
     """
 

@@ -12,7 +12,7 @@ from rayqueue.errors import (
     InvalidReplicaAssignment,
     RayQueueError,
     UnknownTopicOrPartition,
-    from_wire,
+    from_code,
 )
 from rayqueue.protocol.controller import (
     ElectLeadersRequest,
@@ -55,8 +55,8 @@ class Election(NamedTuple):
             return
         error, (topic, number) = next((e, tp) for e, tp in zip(response.errors, self.named, strict=True) if e)
         if self.request.unclean:
-            raise from_wire(error, f"no replica of {topic}-{number} is there: start one of its brokers")
-        raise from_wire(error, f"the preferred leader of {topic}-{number} is not in sync, or away: wait for it")
+            raise from_code(error, f"No replica of {topic}-{number} is online. Start one of its brokers.")
+        raise from_code(error, f"The preferred leader of {topic}-{number} is offline or out of sync. Retry later.")
 
 
 def partition_of(topic: TopicInfo, partition: int) -> PartitionInfo:
@@ -124,7 +124,7 @@ def first_error(failed: list[NamedError], done: list[str], verb: str) -> RayQueu
     """The first failure; with more than one name, the message says what became of each."""
     first = failed[0]
     if len(failed) + len(done) == 1:
-        return from_wire(first.error, first.message)
+        return from_code(first.error, first.message)
     failures = "; ".join(f"{result.name!r}: {result.message}" for result in failed)
     succeeded = f"{verb} {', '.join(map(repr, done))}" if done else f"{verb} none"
-    return from_wire(first.error, f"{succeeded}; not {verb} {failures}")
+    return from_code(first.error, f"{succeeded}; not {verb} {failures}")

@@ -221,6 +221,7 @@ def _partition(info: PartitionInfo, log: LogDescription | None, problem: str) ->
         removing=list(info.removing),
         elr=list(info.elr),
         unclean_epoch=info.unclean_epoch,
+        suspect=list(info.suspect),
     )
     if log is None:
         return known
@@ -258,6 +259,6 @@ def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
         metadata_index=metadata.index,
         topics=len(metadata.topics),
         partitions=len(partitions),
-        without_leader=sorted(f"{name}-{info.partition}" for name, info in partitions if info.leader < 0),
+        without_leader=sorted(f"{name}-{info.partition}" for name, info in partitions if not info.leader_online),
         under_replicated=sorted(f"{name}-{i.partition}" for name, i in partitions if i.under_replicated),
     )

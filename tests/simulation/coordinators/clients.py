@@ -7,8 +7,8 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from rayqueue.coordination.events import Call
-from rayqueue.coordination.node_events import Answer
+from rayqueue.coordination.controller import Call
+from rayqueue.coordination.node import Respond
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -72,11 +72,11 @@ class Clients:
             active = [node for node in active if not node.cut_off]
         return self._random.choice(active or [node for node in nodes if not node.active] or nodes)
 
-    def answered(self, answer: Answer) -> None:
+    def answered(self, answer: Respond) -> None:
         """A coordinator answers."""
         assert answer.call in self._open, f"call {answer.call} is answered twice"
-        assert getattr(answer.answer, "index", 0) <= len(self._committed), "an answer tells of what is not committed"
-        self._open.pop(answer.call)(answer.answer)
+        assert getattr(answer.response, "index", 0) <= len(self._committed), "an answer tells of what is not committed"
+        self._open.pop(answer.call)(answer.response)
 
     def start(self, clients: int) -> None:
         """So many begin, each with one operation after the other."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from rayqueue.coordination import quorum_tending
-from rayqueue.coordination.commands.topics import _Creation
+from rayqueue.coordination import node
 from rayqueue.coordination.node import CoordinatorNode
+from rayqueue.coordination.topics import TopicCreator
 from tests.simulation.planting import Mutants
 
 MUTANTS: Mutants = {
-    "reads without a majority": (CoordinatorNode, "_answer_read", CoordinatorNode._answer),
-    "commands without room": (CoordinatorNode, "_is_full", lambda _: False),
-    "given up for ever": (quorum_tending, "GIVEN_UP_MS", 1 << 60),
-    "a second try is not known": (_Creation, "add", _Creation.make),
+    "reads without a majority": (CoordinatorNode, "_respond_after_read", CoordinatorNode._respond),
+    "commands without room": (CoordinatorNode, "_is_backlogged", lambda _: False),
+    "given up for ever": (node, "READMIT_AFTER_MS", 1 << 60),
+    "a second try is not known": (TopicCreator, "add", TopicCreator.create),
 }

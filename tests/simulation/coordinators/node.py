@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import node_events as ne
-from rayqueue.coordination.commands.result import Surroundings
-from rayqueue.coordination.events import Applied, Publish, Tick, WatchStarted
+from rayqueue.coordination import node as ne
+from rayqueue.coordination.controller import Applied, Publish, SessionOpened, Tick
 from rayqueue.coordination.node import CoordinatorNode
-from rayqueue.coordination.quorum.machine import QuorumMachine
+from rayqueue.coordination.topics import ControllerContext
+from rayqueue.raft.raft import RaftNode
 from rayqueue.testing.simulation.process import Process
 from tests.simulation.quorum.node import Node
 from tests.unit.coordination.harness import FakeSchemas
@@ -31,8 +31,8 @@ class Coordinator(Node):
     def start(self) -> None:
         """A new process on what the disk holds."""
         self.applied = 0  # here: records
-        self.machine = QuorumMachine(self.me, self.store.recovered(), self._config, self._random, self.clock.now_ms())
-        around = Surroundings(CONFIG, FakeSchemas(), lambda: self._random.randbytes(16))
+        self.machine = RaftNode(self.me, self.store.recovered(), self._config, self._random, self.clock.now_ms())
+        around = ControllerContext(CONFIG, FakeSchemas(), lambda: self._random.randbytes(16))
         self.core = CoordinatorNode(self.machine, around, ("host", self.coordinator_id), dict)
         self.process = Process(self._scheduler, self.clock, self.core, self._step, Tick(), self._perform)
         self.process.post(Tick())
@@ -52,19 +52,19 @@ class Coordinator(Node):
         if self._trace.on:
             self._trace.add(self.me, repr(effect)[:160])
         match effect:
-            case ne.Answer():
+            case ne.Respond():
                 self.answer(effect)
-            case ne.Replayed(records=records):
+            case ne.RecordsCommitted(records=records):
                 first, self.applied = self.applied, self.applied + len(records)
                 if first == len(self._committed):
                     self._committed += records
                 assert self._committed[first : self.applied] == records, f"{self.me} replays other records at {first}"
-            case ne.Restored(end=end):
+            case ne.SnapshotLoaded(end=end):
                 self.applied = end
             case ne.Activated(epoch=epoch, end=end):
                 self._checker.active(self.machine, epoch)
-                for event in (WatchStarted(BROKER), WatchStarted(ACTOR), Applied(ACTOR, end)):
-                    self.process.post(ne.WatchNews(epoch, event))
+                for event in (SessionOpened(BROKER), SessionOpened(ACTOR), Applied(ACTOR, end)):
+                    self.process.post(ne.SessionEvent(epoch, event))
             case Publish(end=end):
                 assert end <= self.applied, f"{self.me} publishes what is not committed"
-                self.process.post(ne.WatchNews(self.machine.epoch, Applied(ACTOR, end)))
+                self.process.post(ne.SessionEvent(self.machine.epoch, Applied(ACTOR, end)))

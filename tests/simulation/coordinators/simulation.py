@@ -11,11 +11,10 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from rayqueue.coordination.machine import FormatCluster
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.events import PeerLost
-from rayqueue.coordination.quorum.messages import Membership, Voter, first_entries
+from rayqueue.coordination.controller import FormatCluster
 from rayqueue.protocol.controller import RegisterBroker, RegisterCoordinator, RegisterReplicaActor
+from rayqueue.raft.messages import Membership, PeerLost, Voter, first_entries
+from rayqueue.raft.raft import RaftConfig
 from rayqueue.testing.simulation.nemesis import Nemesis
 from rayqueue.testing.simulation.network import Network, between
 from rayqueue.testing.simulation.scheduler import Scheduler
@@ -33,11 +32,11 @@ FAULTS = 8
 PHASE_US_MAX = 120_000_000
 LATE_US = 5_000_000  # longer than a learner is waited for
 # Small bounds, so that they are reached.
-CONFIG = QuorumConfig(uncommitted_entries_max=8, reads_max=4, snapshot_after_entries=30, kept_entries=6)
+CONFIG = RaftConfig(uncommitted_entries_max=8, reads_max=4, snapshot_after_entries=30, kept_entries=6)
 FOUNDING = (
     FormatCluster("cluster"),
     RegisterBroker(0, "directory", BROKER, "host", 1, "node", 1),
-    RegisterReplicaActor(0, 0, ACTOR, "host", 2),
+    RegisterReplicaActor(0, 0, ACTOR, "host", 2, 1),
 )
 
 

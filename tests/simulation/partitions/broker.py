@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rayqueue.config.topic import TopicConfig
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState
 from rayqueue.protocol.controller import BEAT_INTERVAL_MS
 from rayqueue.replication import events as ev
 from rayqueue.testing.simulation.clock import Clock

@@ -1,9 +1,9 @@
-"""The coordinator of simulated partitions: `CoordinatorMachine` itself, with a shell as the actors' shell is.
+"""The coordinator of simulated partitions: `Controller` itself, with a shell as the actors' shell is.
 
 ::
 
     Ask, Register ──▶ Call ──▶ machine ── Append ──▶ (quorum: some time) ──▶ image, log ── Committed ──▶ machine
-    Beat ──▶ WatchStarted, Applied     who says nothing for a lease ──▶ WatchEnded        Publish ──▶ Batch ──▶ brokers
+    Beat ──▶ SessionOpened, Applied     who says nothing for a lease ──▶ SessionClosed        Publish ──▶ Batch ──▶ brokers
 
 The quorum is modelled by what it promises: what is committed stays, in order; of what was proposed and not committed
 when the active coordinator fails some may be committed after all, the first of it. The next coordinator is a new
@@ -16,27 +16,27 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayqueue.actors.replication.coordinator_requests import reason_of
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.commands.result import Surroundings
-from rayqueue.coordination.events import (
+from rayqueue.coordination.controller import (
     Append,
     Applied,
     Call,
     Committed,
+    Controller,
     Effect,
     Event,
+    FormatCluster,
     Publish,
-    Refuse,
     Reply,
+    SessionClosed,
+    SessionOpened,
     Stalled,
     Tick,
-    WatchEnded,
-    WatchStarted,
 )
-from rayqueue.coordination.image import MetadataImage, state_records
-from rayqueue.coordination.machine import CoordinatorMachine, FormatCluster
-from rayqueue.coordination.records import PartitionRecord, Record
-from rayqueue.errors import RayQueueError
+from rayqueue.coordination.metadata import MetadataImage, PartitionRecord, Record
+from rayqueue.coordination.topics import ControllerContext
+from rayqueue.errors import RayQueueError, from_code
 from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
@@ -154,7 +154,7 @@ class Coordinator:
     def __init__(self, world: World, partitions: int, brokers: Sequence[int], configs: dict[str, str]) -> None:
         self._world = world
         self.brokers = list(brokers)
-        self._around = Surroundings(
+        self._around = ControllerContext(
             BrokerConfig.parse({"leader.imbalance.check.interval.seconds": REBALANCE_S}), OneSchema(), lambda: TOPIC
         )
         self.image = MetadataImage()
@@ -174,7 +174,7 @@ class Coordinator:
         brokers = [RegisterBroker(one, f"dir {one}", f"{one}.0", "", 0, f"node {one}", 1) for one in self.brokers]
         for request in (FormatCluster("simulated"), *brokers, CreateTopicsRequest([spec])):
             for effect in self.machine.step(Call(0, request), self._clock.now_ms(), 0):
-                assert not isinstance(effect, Refuse), effect
+                assert not isinstance(getattr(effect, "response", None), RayQueueError), effect
                 if isinstance(effect, Append):
                     self._commit(effect.records)
             self.machine.step(Committed(self.image.end), self._clock.now_ms(), 0)
@@ -190,7 +190,7 @@ class Coordinator:
         self.away = False
         self._clock = Clock(self._world.scheduler, random.uniform(0.97, 1.03), random.randrange(100_000))
         image = MetadataImage.load(self.image.dump())
-        self.machine = CoordinatorMachine(self._around, image, self.epoch, ("", 0), self._clock.now_ms())
+        self.machine = Controller(self._around, image, self.epoch, ("", 0), self._clock.now_ms())
         self.process = Process(self._world.scheduler, self._clock, self.machine, self._step, Tick(), self._perform)
         self._calls: dict[int, Callable[[Any], None]] = {}
         self._last_call = 0
@@ -246,7 +246,8 @@ class Coordinator:
         match message:
             case Register(broker_id, incarnation, unclean):
                 self._call(RegisterBroker(broker_id, f"dir {broker_id}", incarnation, "", 0, f"node {broker_id}", 1))
-                request = RegisterReplicaActor(broker_id, SLOT, incarnation, "", 0, unclean)
+                previous = self.machine.state.incarnation_of((broker_id, SLOT))
+                request = RegisterReplicaActor(broker_id, SLOT, incarnation, "", 0, 1, unclean, previous)
                 self._call(request, lambda answer: self._registered(message, answer))
             case Beat():
                 self._beat(message)
@@ -272,7 +273,7 @@ class Coordinator:
         if isinstance(answer, RayQueueError):
             error, retriable = type(answer).__name__, answer.retriable
         elif isinstance(answer, AlterPartitionsResponse):
-            (error,) = answer.errors
+            error = type(from_code(answer.errors[0], "")).__name__ if answer.errors[0] else ""
         if self.lost_answers >= 0 and self._world.random.random() < 0.5:
             self.lost_answers += 1
             return
@@ -286,7 +287,7 @@ class Coordinator:
         watch = self._watches.get(beat.incarnation)
         if watch is None:
             watch = self._watches[beat.incarnation] = Watch(beat.broker_id)
-            self.process.post(WatchStarted(beat.incarnation))
+            self.process.post(SessionOpened(beat.incarnation))
         watch.heard_us = self._world.scheduler.now_us
         if beat.index > watch.index:
             watch.index = beat.index
@@ -296,7 +297,7 @@ class Coordinator:
 
     def _end_watch(self, incarnation: str) -> None:
         if self._watches.pop(incarnation, None) is not None:
-            self.process.post(WatchEnded(incarnation))
+            self.process.post(SessionClosed(incarnation))
 
     def _look(self) -> None:
         self._world.scheduler.after(LOOK_US, self._look)
@@ -309,7 +310,7 @@ class Coordinator:
     def _send(self, watch: Watch) -> None:
         """From where it was heard to be: what was lost on the way is in what is sent next."""
         first, end = watch.index, self.image.end
-        records = self.log[first:end] if first else state_records(self.image.state)
+        records = self.log[first:end] if first else self.image.state.snapshot_records()
         self._world.network.send(COORDINATOR, watch.broker_id, Batch(first, end, self.epoch, records))
 
     # --- the machine -------------------------------------------------------------------------------------------------
@@ -317,7 +318,7 @@ class Coordinator:
     def _step(self, event: Event, now_ms: int) -> Sequence[Effect]:
         end = self.machine.end
         effects = self.machine.step(event, now_ms, 0)
-        if self.machine.end != end or type(event) in (WatchStarted, WatchEnded):
+        if self.machine.end != end or type(event) in (SessionOpened, SessionClosed):
             self.machine.validate()
         if self._world.trace.on:
             self._world.trace.add(f"coord {self.epoch}", f"<- {event}")
@@ -335,7 +336,7 @@ class Coordinator:
                 case Publish():
                     for watch in self._watches.values():
                         self._send(watch)
-                case Reply(call=call, response=answer) | Refuse(call=call, error=answer):
+                case Reply(call=call, response=answer):
                     self._calls.pop(call)(answer)
                 case _:
                     raise AssertionError(f"nobody allowed that: {effect}")
@@ -381,7 +382,7 @@ def _request(asked: Ask) -> Any:
     match effect:
         case ev.ProposeIsr(isr=isr, leader_epoch=leader_epoch, partition_epoch=partition_epoch):
             return AlterPartitionsRequest(*who, [AlterPartition(TOPIC, number, leader_epoch, partition_epoch, isr)])
-        case ev.Resign(leader_epoch=leader_epoch, disk_full=full, lost=lost, partition_epoch=partition_epoch):
-            return ResignRequest(*who, [Resignation(TOPIC, number, leader_epoch, full, lost, partition_epoch)])
+        case ev.Resign(leader_epoch=leader_epoch, partition_epoch=partition_epoch):
+            return ResignRequest(*who, [Resignation(TOPIC, number, leader_epoch, reason_of(effect), partition_epoch)])
         case ev.ReportLogEnd(leader_epoch=leader_epoch, last_epoch=last_epoch, log_end=log_end):
             return ReportLogEnds(*who, [LogEnd(TOPIC, number, leader_epoch, last_epoch, log_end)])

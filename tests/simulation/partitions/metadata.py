@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rayqueue.actors.replication.assignments import assignment_of, is_counted_on, resignation
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState
 from rayqueue.replication import events as ev
 from rayqueue.testing.simulation.process import Process
 from tests.simulation.partitions.coordinator import SLOT, TOPIC, Batch

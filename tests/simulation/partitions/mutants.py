@@ -5,11 +5,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.coordination import leadership, unclean
-from rayqueue.coordination.commands import partitions, processes
-from rayqueue.coordination.records import PartitionRecord
-from rayqueue.coordination.state import ClusterState, Topic
-from rayqueue.coordination.unclean import awaits_logs
+from rayqueue.coordination import partitions
+from rayqueue.coordination.metadata import ClusterState, PartitionRecord
 from rayqueue.replication import events as ev
 from rayqueue.replication.flushing import Flushing
 from rayqueue.replication.follower import OUTSIDE, Follower, State
@@ -90,23 +87,22 @@ def leave_a_process_that_was_replaced(self: Broker) -> None:
     """It goes on, though nobody takes anything of it any more."""
 
 
-def start_unnoticed(state: ClusterState, broker_id: int, slot: int) -> list[PartitionRecord]:
+def start_unnoticed(state: ClusterState, partition: PartitionRecord, broker_id: int) -> None:
     """A new process is as good as the one before: in sync, and the leader in the same epoch."""
-    return []
 
 
 def join_by_number(state: ClusterState, partition: PartitionRecord, broker_id: int, incarnation: str) -> None:
     """Whichever process of a broker was caught up, the one that is there now joins the ISR (KIP-903 tells why not)."""
 
 
-def eligible_for_ever(state: ClusterState, topic: Topic, partition: PartitionRecord, isr: list[int]) -> list[int]:
+def eligible_for_ever(state: ClusterState, partition: PartitionRecord, isr: list[int]) -> list[int]:
     """Who leaves the ISR may lead, also where those that are left go on without it."""
     return sorted({*partition.elr, *partition.isr} - set(isr))
 
 
 def lead_by_first_come(state: ClusterState, partition: PartitionRecord, there: int) -> PartitionRecord | None:
     """Of those that started uncleanly the first that is there leads, whatever the others may hold."""
-    if not awaits_logs(partition):
+    if not partition.awaits_log_ends:
         return None
     epochs = {"leader_epoch": partition.leader_epoch + 1, "partition_epoch": partition.partition_epoch + 1}
     return msgspec.structs.replace(partition, leader=there, isr=[there], unclean=[], **epochs)
@@ -130,9 +126,9 @@ MUTANTS: Mutants = {
     "cut inside of a batch": (Follower, "_diverged", cut_where_the_leader_says),
     "unclean start counted as clean": (Broker, "started_uncleanly", count_unclean_starts_as_clean),
     "replaced process goes on": (Broker, "start_anew", leave_a_process_that_was_replaced),
-    "start that changes nothing": (processes, "after_start", start_unnoticed),
-    "member by its number": (partitions, "_check_member", join_by_number),
-    "eligible for ever": (leadership, "_eligible", eligible_for_ever),
-    "logs not compared": (unclean, "_by_log", lead_by_first_come),
+    "start that changes nothing": (partitions, "on_clean_restart", start_unnoticed),
+    "member by its number": (partitions, "_check_isr_member", join_by_number),
+    "eligible for ever": (partitions, "_next_elr", eligible_for_ever),
+    "logs not compared": (partitions, "elect_by_log_end", lead_by_first_come),
     "lost records not told": (metadata, "is_counted_on", lead_on_with_less),
 }

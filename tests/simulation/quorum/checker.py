@@ -13,19 +13,18 @@ from collections import Counter
 from collections.abc import Mapping
 from zlib import crc32
 
-from rayqueue.coordination.quorum.leader import Leader
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import (
+from rayqueue.raft.messages import (
     MEMBERSHIP,
     AnyMessage,
-    AppendReply,
+    AppendResponse,
     Entry,
     Membership,
     Snapshot,
     Voter,
-    VoteReply,
+    VoteResponse,
     decode_membership,
 )
+from rayqueue.raft.raft import Leader, RaftNode
 from tests.simulation.quorum.store import QuorumStore
 
 
@@ -55,7 +54,7 @@ class Checker:
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
-    def stepped(self, node: QuorumMachine, epoch_before: int) -> None:
+    def stepped(self, node: RaftNode, epoch_before: int) -> None:
         """A node has taken an event."""
         node.validate()
         assert node.epoch >= epoch_before, f"{node.me}: the epoch fell from {epoch_before} to {node.epoch}"
@@ -66,7 +65,7 @@ class Checker:
             leader = self._leaders.get(node.epoch)
             assert node.leader == leader, f"{node.me} follows {node.leader} in epoch {node.epoch}, which {leader} leads"
 
-    def elected(self, node: QuorumMachine) -> None:
+    def elected(self, node: RaftNode) -> None:
         """A node begins to lead: it must have all that was committed in earlier epochs. (Votes may arrive so late that
         a later epoch has committed more meanwhile.)"""
         count = bisect_left(self._commit_epochs, node.epoch)
@@ -75,16 +74,16 @@ class Checker:
             has = last.index <= node.log.snapshot.index or node.log.epoch_at(last.index) == last.epoch
             assert has, f"{node.me} leads epoch {node.epoch} without the committed entry {last.index}@{last.epoch}"
 
-    def active(self, node: QuorumMachine, epoch: int) -> None:
+    def active(self, node: RaftNode, epoch: int) -> None:
         """A node says that it is active."""
         other = self._actives.setdefault(epoch, node.me)
         assert other == node.me, f"{node.me} and {other} are both active in epoch {epoch}"
 
-    def sends(self, node: QuorumMachine, message: AnyMessage) -> None:
+    def sends(self, node: RaftNode, message: AnyMessage) -> None:
         """A promise must be durable before it leaves, and a vote is given once."""
         self.seen[type(message)] += 1
         store = self._stores.get(node.me)
-        if isinstance(message, VoteReply):
+        if isinstance(message, VoteResponse):
             if message.granted and not message.pre:
                 other = self._votes.setdefault((message.sender, message.epoch), message.to)
                 assert other == message.to, f"{message.sender} votes for {other} and {message.to}"
@@ -92,7 +91,7 @@ class Checker:
                     f"{node.me} promises a vote that is not durable"
                 )
                 assert message.sender in self._stores, f"{message.sender} votes, whose disk is lost"
-        elif isinstance(message, AppendReply) and not message.rejected and message.match:
+        elif isinstance(message, AppendResponse) and not message.rejected and message.match:
             epoch = node.log.epoch_at(message.match)
             assert store and (epoch is None or store.has(message.match, epoch)), (
                 f"{node.me} acknowledges {message.match}, which is not durable"
@@ -104,7 +103,7 @@ class Checker:
             known = self._entries.setdefault((entry.index, entry.epoch), entry)
             assert known == entry, f"two entries {entry.index}@{entry.epoch}"
 
-    def applied(self, node: QuorumMachine, entries: tuple[Entry, ...], after: int) -> None:
+    def applied(self, node: RaftNode, entries: tuple[Entry, ...], after: int) -> None:
         """A node takes entries for committed. The first to do so must have them durable on a majority."""
         assert entries[0].index == after + 1, f"{node.me} applies {entries[0].index} after {after}"
         for entry in entries:
@@ -134,7 +133,7 @@ class Checker:
         """The newest that is committed."""
         return self._membership
 
-    def _check_majority(self, node: QuorumMachine, entry: Entry) -> None:
+    def _check_majority(self, node: RaftNode, entry: Entry) -> None:
         membership = node.log.membership
         stores = [self._stores.get(voter) or self.lost[voter] for voter in membership.voters]
         having = sum(store.has(entry.index, entry.epoch) for store in stores)
@@ -149,7 +148,7 @@ class Checker:
         """The state after `index`, in so many words that it takes several messages."""
         return f"{index}:{self._sums[index]}:".encode().ljust(40, b".")
 
-    def restored(self, node: QuorumMachine, snapshot: Snapshot) -> None:
+    def restored(self, node: RaftNode, snapshot: Snapshot) -> None:
         """A snapshot must be the state of a committed prefix."""
         assert snapshot.index <= len(self.committed), f"{node.me} restores a snapshot of what is not committed"
         assert snapshot.data == self.snapshot_of(snapshot.index), f"{node.me} restores {snapshot.data!r}"

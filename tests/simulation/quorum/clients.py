@@ -7,9 +7,10 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.messages import Voter
-from rayqueue.coordination.quorum_voters import CoordinatorPlace, next_change, voters_wanted
+from rayqueue.coordination.node import VoterCandidate, next_membership_change
+from rayqueue.coordination.placement import voters_wanted
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import Voter
 from rayqueue.testing.simulation.scheduler import Scheduler
 from rayqueue.testing.simulation.trace import Trace
 from tests.simulation.quorum.checker import Checker
@@ -177,17 +178,17 @@ class Administrator:
         sound = all(voter in present for voter in status.membership.voters)
         if self.restless and sound and len(members) > 2 and self._random.random() < 0.09:
             return ev.Action.REMOVE, self._random.choice((node.me, *status.membership.voters))
-        return next_change(status, self._places(), VOTERS_MAX)
+        return next_membership_change(status, self._places(), VOTERS_MAX)
 
-    def _places(self) -> list[CoordinatorPlace]:
-        return [CoordinatorPlace(node.me, f"node {node.coordinator_id}", node.up) for node in self._nodes.values()]
+    def _places(self) -> list[VoterCandidate]:
+        return [VoterCandidate(node.me, f"node {node.coordinator_id}", node.up) for node in self._nodes.values()]
 
     def settled(self) -> bool:
         """Whether some active node has as many voters as there should be, and nothing is left to change."""
         wanted = voters_wanted(len(self._nodes), VOTERS_MAX)
         return any(
             len(n.machine.log.membership.voters) == wanted
-            and next_change(n.machine.status(), self._places(), VOTERS_MAX) is None
+            and next_membership_change(n.machine.status(), self._places(), VOTERS_MAX) is None
             for n in self._nodes.values()
             if n.active and n.up
         )

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.log import QuorumLog
-from rayqueue.coordination.quorum.messages import MEMBERSHIP, Membership, Voter
+from rayqueue.raft import messages as ev
+from rayqueue.raft.log import RaftLog
+from rayqueue.raft.messages import MEMBERSHIP, Membership, Voter
 from rayqueue.testing.simulation.nemesis import Injected
 from rayqueue.testing.simulation.network import Network, between
 from rayqueue.testing.simulation.scheduler import Scheduler
@@ -273,7 +273,7 @@ class Faults:
 
 def disk_membership(store: QuorumStore) -> Membership:
     """The newest membership on a disk."""
-    return QuorumLog(store.recovered()).membership
+    return RaftLog(store.recovered()).membership
 
 
 def restart(node: Node) -> None:

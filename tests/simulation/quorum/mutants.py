@@ -1,125 +1,80 @@
-"""Bugs planted into the quorum's core, one method each: the simulator must catch them, and stay able to."""
+"""Bugs that the Raft simulation must catch. Each replaces one method."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum import voting
-from rayqueue.coordination.quorum.candidate import Candidate
-from rayqueue.coordination.quorum.durability import Durability
-from rayqueue.coordination.quorum.follower import Follower
-from rayqueue.coordination.quorum.leader import Leader
-from rayqueue.coordination.quorum.log import QuorumLog
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import AnyMessage, AppendReply, Entry, Voter, VoteRequest
+from rayqueue.raft.log import RaftLog
+from rayqueue.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, Voter, VoteRequest
+from rayqueue.raft.raft import Candidate, Follower, Leader, RaftNode, WriteTracker
 from tests.simulation.planting import Mutants
 
-_answer = voting.answer
+_on_vote_request = RaftNode._on_vote_request
+_send_after_writes = RaftNode.send_after_writes
+_handle_other_epoch = RaftNode._handle_other_epoch
+_start_candidate = Candidate.start
+_extend = WriteTracker.extend
 
 
-def vote_from_memory(node: QuorumMachine, request: VoteRequest) -> None:
-    """A vote is given, and remembered, but not written down."""
-    if not request.pre and node.vote is None and node.log.is_covered_by(request.last_index, request.last_epoch):
-        node.vote = request.sender
-    _answer(node, request)
+def vote_without_persisting(self: RaftNode, request: VoteRequest) -> None:
+    if not request.pre and self.vote is None and self.log.is_up_to_date(request.last_index, request.last_epoch):
+        self.vote = request.sender
+    _on_vote_request(self, request)
 
 
-_promise = QuorumMachine.promise
-
-
-def acknowledge_at_once(self: QuorumMachine, message: AnyMessage) -> None:
-    """Adopted entries are acknowledged when written, not when durable."""
-    if isinstance(message, AppendReply):
+def acknowledge_before_fsync(self: RaftNode, message: AnyMessage) -> None:
+    if isinstance(message, AppendResponse):
         self.send(message)
     else:
-        _promise(self, message)
+        _send_after_writes(self, message)
 
 
-def commit_any_epoch(self: Leader, index: int) -> bool:
-    """Entries of earlier epochs are committed by being on a majority."""
-    return True
-
-
-def never_truncate(self: Follower, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """What differs from the leader's log is left as it is."""
+def keep_conflicting_entries(self: Follower, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
     return entries[max(0, self._node.log.end + 1 - entries[0].index) :] if entries else ()
 
 
-_change_problem = Leader._change_problem
+def read_without_majority(self: Leader, event: Read) -> None:
+    self._node.emit(ReadReady(event.token, self._node.commit))
 
 
-def change_any_time(self: Leader, event: ev.ChangeMembership) -> str:
-    """A change of the membership does not wait for the one before."""
-    problem = _change_problem(self, event)
-    return "" if problem.startswith("another") else problem
-
-
-def read_without_round(self: Leader, event: ev.Read) -> None:
-    """A leader that believes it leads answers reads by itself."""
-    self._node.emit(ev.ReadReady(event.token, self._node.commit))
-
-
-def answer_for_the_old_directory(self: QuorumMachine, message: AnyMessage) -> bool:
-    """Whoever has the coordinator's id is taken for the voter, whatever directory it had."""
+def ignore_directory_id(self: RaftNode, message: AnyMessage) -> bool:
     if message.to.coordinator_id != self.me.coordinator_id:
         return False
     self.me = message.to
     return True
 
 
-_settle_epoch = voting.settle_epoch
+def accept_old_epochs(self: RaftNode, message: AnyMessage) -> bool:
+    return message.epoch < self.epoch or _handle_other_epoch(self, message)
 
 
-def take_old_epochs(node: QuorumMachine, message: AnyMessage) -> bool:
-    """Messages of earlier epochs are handled like present ones."""
-    return True if message.epoch < node.epoch else _settle_epoch(node, message)
-
-
-_start = Candidate.start
-
-
-def ask_before_own_vote(self: Candidate) -> None:
-    """Votes are asked for while the candidate's own claim is on its way to the disk."""
-    _start(self)
+def request_votes_before_fsync(self: Candidate) -> None:
+    _start_candidate(self)
     if not self.pre:
-        self._ask(self._node.epoch)
+        self._request_votes(self._node.epoch)
 
 
-_grows = Durability.grows
+def count_unsynced_entries(self: WriteTracker, write: int, end: int) -> None:
+    _extend(self, write, end)
+    self.durable_end = end
 
 
-def count_what_is_under_way(self: Durability, write: int, end: int) -> None:
-    """Our own entries count for the majority as soon as their write has begun."""
-    _grows(self, write, end)
-    self.end = end
-
-
-def grant_to_shorter_logs(self: Any, index: int, epoch: int) -> bool:
-    """A vote is given without a look at the candidate's log."""
-    return True
-
-
-def only_voters_stand(self: QuorumLog, me: Voter, commit: int) -> bool:
-    """A leader that has appended its own removal does not stand again, though it may hold the longest log."""
+def only_current_voters_campaign(self: RaftLog, me: Voter, commit: int) -> bool:
     return me in self.membership.voters
 
 
 MUTANTS: Mutants = {
-    "vote-without-persisting": (voting, "answer", vote_from_memory),
-    "ack-before-appended": (QuorumMachine, "promise", acknowledge_at_once),
-    "commit-old-epochs-by-counting": (Leader, "_may_commit", commit_any_epoch),
-    "no-truncation": (Follower, "_cut_mismatch", never_truncate),
-    "two-changes-at-once": (Leader, "_change_problem", change_any_time),
-    "read-without-round": (Leader, "_read", read_without_round),
-    "lost-disk-votes": (QuorumMachine, "_is_for_me", answer_for_the_old_directory),
-    "no-epoch-check": (voting, "settle_epoch", take_old_epochs),
-    "ask-before-own-vote": (Candidate, "start", ask_before_own_vote),
-    "count-what-is-under-way": (Durability, "grows", count_what_is_under_way),
-    "removed-leader-gives-up": (QuorumLog, "may_lead", only_voters_stand),
-    "grant-to-shorter-logs": (QuorumLog, "is_covered_by", grant_to_shorter_logs),
+    "vote-without-persisting": (RaftNode, "_on_vote_request", vote_without_persisting),
+    "ack-before-fsync": (RaftNode, "send_after_writes", acknowledge_before_fsync),
+    "commit-old-epochs-by-counting": (Leader, "_can_commit", lambda self, index: True),
+    "no-truncation": (Follower, "_truncate_conflicts", keep_conflicting_entries),
+    "concurrent-membership-changes": (Leader, "_has_pending_change", lambda self: False),
+    "read-without-majority": (Leader, "_read", read_without_majority),
+    "lost-disk-votes": (RaftNode, "_is_addressee", ignore_directory_id),
+    "no-epoch-check": (RaftNode, "_handle_other_epoch", accept_old_epochs),
+    "request-votes-before-fsync": (Candidate, "start", request_votes_before_fsync),
+    "count-unsynced-entries": (WriteTracker, "extend", count_unsynced_entries),
+    "removed-leader-does-not-campaign": (RaftLog, "can_campaign", only_current_voters_campaign),
+    "vote-for-shorter-log": (RaftLog, "is_up_to_date", lambda self, index, epoch: True),
 }
 
-
-# Found by one schedule in a hundred or so; a golden scenario (removed-leader.txt) shows it at once.
-RARE = ("removed-leader-gives-up",)
+# Only about one schedule in a hundred finds these. The scenario `removed-leader.txt` covers this one directly.
+RARE = ("removed-leader-does-not-campaign",)

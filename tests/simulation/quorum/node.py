@@ -9,10 +9,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import AnyMessage, Entry, Voter
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import AnyMessage, Entry, Voter
+from rayqueue.raft.raft import RaftConfig, RaftNode
 from rayqueue.testing.simulation.clock import Clock
 from rayqueue.testing.simulation.disk import Disk
 from rayqueue.testing.simulation.network import Network
@@ -47,7 +46,7 @@ class Node:
         trace: Trace,
         checker: Checker,
         stores: dict[Voter, QuorumStore],
-        config: QuorumConfig,
+        config: RaftConfig,
         answer: Callable[[Answer], None],
         hung_up: Callable[[Node], None],
     ) -> None:
@@ -73,7 +72,7 @@ class Node:
     def start(self) -> None:
         """A new process on what the disk holds."""
         self.applied = 0
-        self.machine = QuorumMachine(self.me, self.store.recovered(), self._config, self._random, self.clock.now_ms())
+        self.machine = RaftNode(self.me, self.store.recovered(), self._config, self._random, self.clock.now_ms())
         self.process = Process(self._scheduler, self.clock, self.machine, self._step, TICK, self._perform)
         if self._trace.on:
             self._trace.add(self.me, f"starts: epoch {self.machine.epoch}, log to {self.machine.log.end}")

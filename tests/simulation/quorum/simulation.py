@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.messages import Membership, Voter, first_entries
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import Membership, Voter, first_entries
+from rayqueue.raft.raft import RaftConfig
 from rayqueue.testing.simulation.nemesis import Nemesis
 from rayqueue.testing.simulation.network import Network
 from rayqueue.testing.simulation.scheduler import Scheduler
@@ -33,7 +33,7 @@ LIVENESS_US_MAX = 20_000_000
 CLIENTS = ((0.0, 300_000), (0.1, 300_000), (0.4, 1_500_000), (0.4, 500_000), (0.5, 300_000), (1.0, 200_000))
 
 # Small bounds, so that every one of them is reached.
-CONFIG = QuorumConfig(
+CONFIG = RaftConfig(
     append_entries_max=4,
     append_bytes_max=64,
     inflight_max=2,
@@ -42,7 +42,7 @@ CONFIG = QuorumConfig(
     snapshot_after_entries=40,
     kept_entries=6,
     snapshot_chunk_bytes=16,
-    promises_max=32,
+    deferred_messages_max=32,
 )
 
 

@@ -5,15 +5,18 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from rayqueue.coordination.quorum.events import (
+from rayqueue.raft.messages import (
     Append,
     Compact,
+    Entry,
     InstallSnapshot,
+    PersistentState,
     PersistVote,
     SaveSnapshot,
+    Snapshot,
     Truncate,
+    Voter,
 )
-from rayqueue.coordination.quorum.messages import Entry, Snapshot, Stored, Voter
 
 
 class QuorumStore:
@@ -75,6 +78,8 @@ class QuorumStore:
         """Whether the entry is durable here, in the log or in the snapshot."""
         return index <= self.snapshot.index or self.epoch_at(index) == epoch
 
-    def recovered(self) -> Stored:
+    def recovered(self) -> PersistentState:
         """What a new process finds."""
-        return Stored(self.epoch, self.vote, self.snapshot, self.base_index, self.base_epoch, list(self.entries))
+        return PersistentState(
+            self.epoch, self.vote, self.snapshot, self.base_index, self.base_epoch, list(self.entries)
+        )

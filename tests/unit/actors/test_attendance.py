@@ -14,7 +14,7 @@ from rayqueue.actors.metadata import attending
 from rayqueue.actors.metadata.attending import Attending
 from rayqueue.actors.metadata.coordinator_addresses import Address, CoordinatorAddresses
 from rayqueue.actors.metadata.follower import MetadataFollower
-from rayqueue.coordination.sessions import ACTOR_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
 from rayqueue.errors import NotController
 from rayqueue.protocol.controller import MetadataBatch
 from rayqueue.testing import wait_until
@@ -77,7 +77,7 @@ def silent(coordinator: Coordinator, watcher: str = "w") -> int:
 
 def is_missed(coordinator: Coordinator, watcher: str) -> bool:
     """Whether this one is known and silent; where all are, nobody is blamed, and nothing is known."""
-    return coordinator.attendance.silent_ms().get(watcher, 0) >= ACTOR_SESSION_MS
+    return coordinator.attendance.silent_ms().get(watcher, 0) >= SessionTimeouts.actor_ms
 
 
 def test_all_hear_a_process_from_its_start_until_it_ends(two: tuple[Coordinator, Coordinator]) -> None:
@@ -87,19 +87,19 @@ def test_all_hear_a_process_from_its_start_until_it_ends(two: tuple[Coordinator,
     other = Attending(addresses, "c1", None, "other", lambda *what: None)
     mine.look()
     other.look()
-    wait_until(lambda: silent(two[0]) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(two[0]) < SessionTimeouts.actor_ms, WAIT_S)
     addresses.learn([two[0].address, two[1].address])
     for one in (mine, other):
         one.look()
         one.look()  # once more changes nothing
-    wait_until(lambda: silent(two[1]) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(two[1]) < SessionTimeouts.actor_ms, WAIT_S)
     two[1].become_active(7)
     wait_until(lambda: told, WAIT_S)
     assert told == [(two[1].address, 7)]
     mine.stop()
     for one in two:
         wait_until(lambda one=one: is_missed(one, "w"), WAIT_S, "its end counts as a silence")
-        wait_until(lambda one=one: silent(one, "other") < ACTOR_SESSION_MS, WAIT_S)
+        wait_until(lambda one=one: silent(one, "other") < SessionTimeouts.actor_ms, WAIT_S)
     other.stop()
 
 
@@ -120,7 +120,7 @@ def test_who_comes_later_is_told_too_and_not_by_one_that_has_retired(two: tuple[
     addresses = CoordinatorAddresses([one.address for one in two])
     mine = Attending(addresses, "c1", None, "w", lambda *what: told.append(what))
     mine.look()
-    wait_until(lambda: told and all(silent(one) < ACTOR_SESSION_MS for one in two), WAIT_S)
+    wait_until(lambda: told and all(silent(one) < SessionTimeouts.actor_ms for one in two), WAIT_S)
     assert told == [(two[1].address, 2)]
     mine.stop()
 
@@ -132,11 +132,11 @@ def test_a_follower_leaves_one_that_hangs_as_soon_as_another_is_active(two: tupl
     addresses = CoordinatorAddresses([first.address, second.address])
     follower = MetadataFollower(addresses, "c1", None, "w", lambda *what: None, timeout_s=100 * WAIT_S)
     follower.start()
-    wait_until(lambda: follower.coordinator_epoch == 1 and silent(second) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: follower.coordinator_epoch == 1 and silent(second) < SessionTimeouts.actor_ms, WAIT_S)
     first.silent = True
     second.become_active(2)
     wait_until(lambda: follower.coordinator_epoch == 2, WAIT_S)
     first.attendance.announce(1)  # says so late: it was stopped, say
-    wait_until(lambda: silent(first) < ACTOR_SESSION_MS, WAIT_S)
+    wait_until(lambda: silent(first) < SessionTimeouts.actor_ms, WAIT_S)
     assert second.streams == 1 and follower.coordinator_epoch == 2
     assert follower.stop(WAIT_S)

@@ -13,8 +13,7 @@ import pytest
 from rayqueue.actors.coordination.directory import CoordinatorDirectory
 from rayqueue.actors.options import CoordinatorOptions
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.image import MetadataImage
-from rayqueue.coordination.records import CoordinatorRecord
+from rayqueue.coordination.metadata import CoordinatorRecord, MetadataImage
 from rayqueue.errors import StorageError
 from rayqueue.storage.files import OsFiles
 

@@ -11,17 +11,16 @@ from rayqueue.actors.coordination.attendance import Attendance
 from rayqueue.actors.coordination.loop import CoordinatorLoop, LogCopy
 from rayqueue.actors.coordination.open_calls import OpenCalls
 from rayqueue.actors.coordination.quorum_links import QuorumLinks
-from rayqueue.actors.coordination.quorum_store import QuorumStore
 from rayqueue.actors.coordination.watch_hub import WatchHub
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.events import Call
-from rayqueue.coordination.machine import FormatCluster
-from rayqueue.coordination.quorum import events as qe
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.messages import AppendRequest, Membership, Voter, first_entries
-from rayqueue.coordination.sessions import BROKER_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import Call, FormatCluster
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout
 from rayqueue.protocol.controller import MetadataRequest, RegisterBroker, RegisterCoordinator, RegisterReplicaActor
+from rayqueue.raft import messages as qe
+from rayqueue.raft.messages import AppendRequest, Membership, Voter, first_entries
+from rayqueue.raft.raft import RaftConfig
+from rayqueue.raft.storage import RaftStorage
 from rayqueue.storage.files import OsFiles
 
 ME, OTHER = Voter(0, "x"), Voter(1, "x")
@@ -30,10 +29,10 @@ ME, OTHER = Voter(0, "x"), Voter(1, "x")
 class Turns:
     """Runs a loop by hand."""
 
-    def __init__(self, directory: Path, bounds: QuorumConfig) -> None:
+    def __init__(self, directory: Path, bounds: RaftConfig) -> None:
         self.calls = OpenCalls()
         self.hub = WatchHub(lambda news: None)
-        store = QuorumStore(OsFiles(), directory, first_entries(Membership((ME,))))
+        store = RaftStorage(OsFiles(), directory, first_entries(Membership((ME,))))
         links = QuorumLinks(ME, "c1", None, lambda voter: None, lambda event: None)
         self.loop = CoordinatorLoop(
             BrokerConfig.parse(None),
@@ -80,7 +79,7 @@ class Turns:
 @pytest.fixture
 def turns(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Turns]:
     """A loop that is active, and holds a cluster."""
-    made = Turns(tmp_path, QuorumConfig(**getattr(request, "param", {})))
+    made = Turns(tmp_path, RaftConfig(**getattr(request, "param", {})))
     made.turn()
     made.turn(made.calls.begin(FormatCluster("c1")))
     yield made
@@ -135,12 +134,12 @@ def unconfirmed(turns: Turns, monkeypatch: pytest.MonkeyPatch) -> Turns:
     """No majority confirms any more that this coordinator is the active one: another may be, and know better."""
     node = turns.loop.node
     assert node is not None
-    step = node.quorum.step
-    monkeypatch.setattr(node.quorum, "step", lambda event, now: [] if isinstance(event, qe.Read) else step(event, now))
+    step = node.raft.step
+    monkeypatch.setattr(node.raft, "step", lambda event, now: [] if isinstance(event, qe.Read) else step(event, now))
     return turns
 
 
-UNKNOWN = RegisterReplicaActor(7, 0, "process", "host", 1)  # of no broker, and refused
+UNKNOWN = RegisterReplicaActor(7, 0, "process", "host", 1, 1)  # of no broker, and refused
 
 
 @pytest.mark.parametrize("request_", [registration(0), MetadataRequest(None), UNKNOWN])
@@ -151,10 +150,10 @@ def test_what_changes_nothing_is_not_answered_unconfirmed_though_a_process_expir
     unconfirmed.turn(calls.begin(registration(0)))
     unconfirmed.turn(calls.begin(RegisterBroker(0, "x", "process", "host", 1, "node", 1)))
     again = calls.begin(request_)
-    unconfirmed.wait(BROKER_SESSION_MS - 2)
-    assert unconfirmed.loop.image.state.alive[0]
+    unconfirmed.wait(SessionTimeouts.broker_ms - 2)
+    assert not unconfirmed.loop.image.state.fenced_brokers
     unconfirmed.turn(again)
-    assert not unconfirmed.loop.image.state.alive[0], "the broker has expired"
+    assert unconfirmed.loop.image.state.fenced_brokers, "the broker has expired"
     assert not unconfirmed.answered(again)
 
 

@@ -11,10 +11,10 @@ import pytest
 from rayqueue.actors.replication import coordinator_requests
 from rayqueue.actors.replication.assignments import resignation
 from rayqueue.actors.replication.coordinator_requests import CoordinatorRequests
-from rayqueue.coordination.records import PartitionRecord
+from rayqueue.coordination.metadata import PartitionRecord
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError, UnknownTopicOrPartition
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import AlterPartitionsResponse, Resignation
+from rayqueue.protocol.controller import AlterPartitionsResponse, Resignation, ResignReason
 from rayqueue.replication import events as ev
 
 WAIT_S = 10.0
@@ -97,7 +97,7 @@ def test_a_loss_counts_only_under_the_partition_epoch_in_which_it_was_found() ->
     proposals.resign(Partition(), lost)  # type: ignore[arg-type]
     coordinator.wait_for(1)
     proposals.stop()
-    assert coordinator.requests[0].partitions == [Resignation(Partition.topic_id, 0, 4, lost=True, partition_epoch=9)]
+    assert coordinator.requests[0].partitions == [Resignation(Partition.topic_id, 0, 4, ResignReason.SUSPECT, 9)]
 
 
 def test_a_leader_of_a_topic_that_is_gone_does_not_ask_to_be_replaced_for_ever() -> None:

@@ -6,8 +6,7 @@ import pytest
 
 from rayqueue.actors.groups.places import Places, PlacesFollower
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.records import decode_record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, decode_record
 from rayqueue.groups.events import TopicFacts
 from rayqueue.protocol.controller import CreateGroupsTopic, CreatePartitionsRequest, DeleteTopicsRequest
 from tests.unit.coordination.harness import Harness

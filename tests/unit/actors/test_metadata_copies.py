@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 
 from rayqueue.actors.coordination.metadata_copies import Copy, choose
-from rayqueue.coordination.quorum.messages import Membership, Voter
+from rayqueue.raft.messages import Membership, Voter
 
 ZERO, ONE, TWO = (Voter(number, "old") for number in range(3))
 NEW_ONE = Voter(1, "new")

@@ -26,7 +26,7 @@ WAIT_S = 20.0
 
 def late(incarnation: str) -> RegisterReplicaActor:
     """What a process asked for that is over by now."""
-    return RegisterReplicaActor(0, 0, incarnation, HOST, 1)
+    return RegisterReplicaActor(0, 0, incarnation, HOST, 1, 1)
 
 
 def late_broker(cluster: InProcessCluster, incarnation: str) -> RegisterBroker:

@@ -18,7 +18,7 @@ from rayqueue.actors.processes import lock_holder, process_watch
 from rayqueue.actors.processes.directory_lock import DirectoryLock
 from rayqueue.actors.processes.lock_holder import Holder, holder_of, is_stopped, kill
 from rayqueue.actors.processes.process_watch import ProcessWatch
-from rayqueue.coordination.records import GroupActorRecord
+from rayqueue.coordination.metadata import GroupActorRecord
 from rayqueue.protocol.api import Empty
 from rayqueue.testing import wait_until
 

@@ -11,7 +11,7 @@ import pytest
 from rayqueue.actors.coordination import quorum_links
 from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_quorum
 from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity
-from rayqueue.coordination.quorum.messages import AnyMessage, TransferRequest, Voter
+from rayqueue.raft.messages import AnyMessage, TimeoutNowRequest, Voter
 from rayqueue.testing import wait_until
 
 WAIT_S = 20.0
@@ -38,11 +38,11 @@ def test_a_process_that_has_no_thread_left_for_a_while_is_heard_again(monkeypatc
     monkeypatch.setattr(quorum_links.threading, "Thread", Refusing)
     links = QuorumLinks(ME, "c", None, lambda _: (HOST, server.port), lambda _: None)
     try:
-        links.send(TransferRequest(ME, PEER, 1))
+        links.send(TimeoutNowRequest(ME, PEER, 1))
         assert refused.wait(WAIT_S)
 
         def again() -> bool:
-            links.send(TransferRequest(ME, PEER, 2))  # what was said while there was no connection is lost
+            links.send(TimeoutNowRequest(ME, PEER, 2))  # what was said while there was no connection is lost
             return not heard.empty()
 
         wait_until(again, WAIT_S, "the message to arrive")
@@ -56,7 +56,7 @@ def test_a_peer_is_still_tried_after_thousands_of_attempts(monkeypatch: pytest.M
     monkeypatch.setattr(quorum_links.QuorumLink, "_pause", lambda _, seconds: pauses.append(seconds))
     links = QuorumLinks(ME, "c", None, lambda _: None, lambda _: None)
     try:
-        links.send(TransferRequest(ME, PEER, 1))
+        links.send(TimeoutNowRequest(ME, PEER, 1))
         wait_until(lambda: len(pauses) > 2_000, WAIT_S)
     finally:
         links.stop()

@@ -11,9 +11,9 @@ import rayqueue
 from rayqueue.client.consumer.core.fetcher import Fetcher
 from rayqueue.client.groups.core.member import MemberMachine
 from rayqueue.client.producer.core.delivery import Delivery
-from rayqueue.coordination.machine import CoordinatorMachine
-from rayqueue.coordination.quorum.machine import QuorumMachine
+from rayqueue.coordination.controller import Controller
 from rayqueue.groups.machine import ShardMachine
+from rayqueue.raft.raft import RaftNode
 from rayqueue.replication.replica import Replica
 from rayqueue.testing.inprocess import InProcessCluster
 
@@ -22,7 +22,7 @@ def test_every_machine_inside_of_actors_and_clients_is_validated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: set[type] = set()
-    actors: tuple[type[Any], ...] = (QuorumMachine, CoordinatorMachine, Replica, ShardMachine)
+    actors: tuple[type[Any], ...] = (RaftNode, Controller, Replica, ShardMachine)
     clients: tuple[type[Any], ...] = (Delivery, Fetcher, MemberMachine)
     for machine in actors + clients:
 

@@ -7,26 +7,24 @@ from itertools import count
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.commands.result import Surroundings
-from rayqueue.coordination.events import (
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import (
     Append,
     Applied,
     Call,
     Committed,
+    Controller,
     Effect,
     Event,
+    FormatCluster,
     Publish,
-    Refuse,
     Reply,
+    SessionClosed,
+    SessionOpened,
     Tick,
-    WatchEnded,
-    WatchStarted,
 )
-from rayqueue.coordination.image import MetadataImage
-from rayqueue.coordination.machine import CoordinatorMachine, FormatCluster
-from rayqueue.coordination.records import decode_record, encode_record
-from rayqueue.coordination.sessions import ACTOR_GRACE_MS
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, MetadataImage, decode_record, encode_record
+from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.controller import (
     CreateTopicsRequest,
@@ -51,7 +49,7 @@ class FakeSchemas:
 
 def dump(state: ClusterState) -> dict[str, Any]:
     """What the log says of the state, as plain values, to compare two."""
-    said = {name: value for name, value in vars(state).items() if name != "hears"}
+    said = {name: value for name, value in vars(state).items() if name != "sessions"}
     return {name: repr(sorted(value) if isinstance(value, set) else value) for name, value in said.items()}
 
 
@@ -79,11 +77,11 @@ class Harness:
         when it has not heard processes, by incarnation."""
         self.epoch += 1
         self.unanswered.clear()
-        around = Surroundings(self.config, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"))
+        around = ControllerContext(self.config, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"))
         image = MetadataImage(self.config.topic_defaults)
         for data in self.log:
             image.replay(decode_record(data))
-        self.machine = CoordinatorMachine(around, image, self.epoch, ("127.0.0.1", 9000), self.now_ms, silent_ms)
+        self.machine = Controller(around, image, self.epoch, ("127.0.0.1", 9000), self.now_ms, silent_ms)
         self.published = len(self.log)
         self.machine.validate()
 
@@ -105,10 +103,6 @@ class Harness:
                 case Reply():
                     assert effect.call not in self.answers, "answered twice"
                     self.answers[effect.call] = effect.response
-                    self.unanswered.remove(effect.call)
-                case Refuse():
-                    assert effect.call not in self.answers, "answered twice"
-                    self.answers[effect.call] = effect.error
                     self.unanswered.remove(effect.call)
         assert self.machine.end == len(self.log), "a record was replayed and not appended"
         if not self.hold and self.machine.committed < len(self.log):
@@ -152,24 +146,30 @@ class Harness:
                 broker_id, f"dir{broker_id}", incarnation, "127.0.0.1", 9100 + broker_id, node or f"n{broker_id}", pool
             )
         )
-        self.step(WatchStarted(incarnation))
+        self.step(SessionOpened(incarnation))
         for slot in range(pool if actors else 0):
             self.actor(broker_id, slot, generation)
 
     def actor(self, broker_id: int, slot: int, generation: int = 0) -> str:
         incarnation = f"a{broker_id}/{slot}.{generation}"
-        self.call(RegisterReplicaActor(broker_id, slot, incarnation, "127.0.0.1", 9200 + 100 * broker_id + slot))
-        self.step(WatchStarted(incarnation))
+        self.call(self.registration(broker_id, slot, incarnation))
+        self.step(SessionOpened(incarnation))
         return incarnation
+
+    def registration(self, broker_id: int, slot: int, incarnation: str, unclean: bool = False) -> RegisterReplicaActor:
+        """Returns the registration of a process that starts on the directory of the registered one."""
+        port, pool_size = 9200 + 100 * broker_id + slot, self.state.brokers[broker_id].pool_size
+        previous = self.state.incarnation_of((broker_id, slot))
+        return RegisterReplicaActor(broker_id, slot, incarnation, "127.0.0.1", port, pool_size, unclean, previous)
 
     def apply_all(self) -> None:
         """Every replica actor that watches reports that it has applied everything."""
         for actor in list(self.state.replica_actors.values()):
-            if self.machine.is_watching(actor.incarnation):
+            if self.machine.has_session(actor.incarnation):
                 self.step(Applied(actor.incarnation, len(self.log)))
 
     def stop(self, incarnation: str) -> None:
-        self.step(WatchEnded(incarnation))
+        self.step(SessionClosed(incarnation))
 
     def incarnation(self, broker_id: int) -> str:
         """Of the broker's first replica actor."""
@@ -178,7 +178,7 @@ class Harness:
     def lose(self, broker_id: int) -> None:
         """Its first replica actor's stream breaks, and no other is opened."""
         self.stop(self.incarnation(broker_id))
-        self.advance(ACTOR_GRACE_MS)
+        self.advance(SessionTimeouts.reconnect_ms)
 
     def start_again(self, broker_id: int) -> None:
         """A new process in its place, noticed by its registration."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayqueue.coordination.records import PartitionRecord
-from rayqueue.coordination.sessions import ACTOR_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.metadata import PartitionRecord
 from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
@@ -61,7 +61,7 @@ class Moving(Harness):
         for broker_id in range(BROKERS):
             self.start_again(broker_id)
         for _ in range(3):
-            self.advance(ACTOR_SESSION_MS)
+            self.advance(SessionTimeouts.actor_ms)
             assert self.isr(sorted(self.p.replicas)) == ""
         assert self.p.target == [] and sorted(self.p.isr) == sorted(self.p.replicas)
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from rayqueue.coordination.coordinator_places import REPLACE_MS, Coordinators, plan_coordinators
-from rayqueue.coordination.quorum.messages import Membership, Voter
-from rayqueue.coordination.quorum.status import PeerStatus, QuorumStatus
-from rayqueue.coordination.quorum_tending import SILENT_MS
-from rayqueue.coordination.records import CoordinatorRecord
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterState, CoordinatorRecord
+from rayqueue.coordination.placement import REPLACE_MS, UNRESPONSIVE_MS, CoordinatorView, plan_coordinators
+from rayqueue.raft.messages import Membership, Voter
+from rayqueue.raft.raft import PeerStatus, QuorumStatus
 
 HOMES = {0: "a", 1: "b", 2: "c"}
 COPIES = {"a": {0: "copy 0"}, "b": {1: "copy 1"}}  # of the nodes that are left when c is lost
 
 
-def coordinators(silent_ms: int = 0, count: int = 3) -> Coordinators:
+def coordinators(silent_ms: int = 0, count: int = 3) -> CoordinatorView:
     """So many, each on a node of its own; the first is active, and has not heard the last one for a while."""
     state = ClusterState()
     for number in range(count):
@@ -21,7 +19,7 @@ def coordinators(silent_ms: int = 0, count: int = 3) -> Coordinators:
     voters = [Voter(number, f"copy {number}") for number in range(count)]
     peers = [PeerStatus(voter, 9, silent_ms if voter == voters[-1] else 0, True) for voter in voters[1:]]
     status = QuorumStatus(voters[0], "leader", 2, voters[0], Membership(tuple(voters)), 9, 9, peers)
-    return Coordinators.of(state, status)
+    return CoordinatorView.of(state, status)
 
 
 def test_there_are_as_many_as_should_vote() -> None:
@@ -31,8 +29,8 @@ def test_there_are_as_many_as_should_vote() -> None:
 
 
 def test_one_that_is_not_heard_does_not_run() -> None:
-    assert set(coordinators(SILENT_MS - 1).running) == {0, 1, 2}
-    assert set(coordinators(SILENT_MS).running) == {0, 1}
+    assert set(coordinators(UNRESPONSIVE_MS - 1).running) == {0, 1, 2}
+    assert set(coordinators(UNRESPONSIVE_MS).running) == {0, 1}
 
 
 def test_a_lost_node_is_waited_for_before_another_coordinator_takes_the_number() -> None:
@@ -42,7 +40,7 @@ def test_a_lost_node_is_waited_for_before_another_coordinator_takes_the_number()
 
 
 def test_a_coordinator_comes_back_where_its_copy_is() -> None:
-    silent = coordinators(SILENT_MS)
+    silent = coordinators(UNRESPONSIVE_MS)
     back = {**COPIES, "c again": {2: "copy 2"}}
     assert plan_coordinators(silent, back, back, HOMES, 3) == {0: "a", 1: "b", 2: "c again"}
     replaced = {**COPIES, "d": {2: "a copy of before"}}

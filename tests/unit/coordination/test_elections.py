@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from rayqueue.coordination.events import Applied, Warn, WatchStarted
-from rayqueue.coordination.sessions import ACTOR_SESSION_MS
-from rayqueue.coordination.upkeep import STAYS_AFTER_MS, UNCLEAN_GRACE_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import SHUTDOWN_EXPIRY_MS, UNCLEAN_GRACE_MS, Applied, LogMessage, SessionOpened
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
@@ -30,7 +29,7 @@ def leave(cluster: Harness, broker_id: int) -> int:
 
 
 def warnings(cluster: Harness, event: Any) -> list[str]:
-    return [effect.message for effect in cluster.step(event) if isinstance(effect, Warn)]
+    return [effect.message for effect in cluster.step(event) if isinstance(effect, LogMessage)]
 
 
 # --- brokers that end in order --------------------------------------------------------------------------------------
@@ -109,9 +108,9 @@ def test_its_next_start_ends_the_leave() -> None:
     first, second, third = cluster.partition.replicas
     leave(cluster, third)
     cluster.restart()
-    assert cluster.state.leaving == {third: f"b{third}.0"}, "it is in the log"
+    assert cluster.state.shutting_down == {third: f"b{third}.0"}, "it is in the log"
     cluster.broker(third, pool=1, generation=1)
-    assert cluster.state.leaving == {}
+    assert cluster.state.shutting_down == {}
     assert cluster.ask([first, second, third]) == ""
 
 
@@ -120,10 +119,10 @@ def test_a_broker_that_does_not_end_after_all_is_in_sync_again_after_a_while() -
     cluster = Cluster()
     first, second, third = cluster.partition.replicas
     leave(cluster, third)
-    cluster.advance(STAYS_AFTER_MS - 1)
+    cluster.advance(SHUTDOWN_EXPIRY_MS - 1)
     assert cluster.ask([first, second, third]) == "ClusterMismatch"
     cluster.advance(1)
-    assert cluster.state.leaving == {}
+    assert cluster.state.shutting_down == {}
     assert cluster.ask([first, second, third]) == ""
 
 
@@ -132,7 +131,7 @@ def test_a_process_that_has_a_successor_cannot_leave() -> None:
     cluster.broker(0, pool=1, generation=1)
     with pytest.raises(ClusterMismatch):
         cluster.call(ControlledShutdownRequest(0, "b0.0"))
-    assert cluster.state.leaving == {}
+    assert cluster.state.shutting_down == {}
 
 
 # --- unclean --------------------------------------------------------------------------------------------------------
@@ -173,7 +172,7 @@ def test_an_unclean_election_prefers_a_clean_one() -> None:
     cluster.lose(first)
     assert cluster.now == (first, [first], [second], 0)
     cluster.start_again(third)
-    cluster.step(WatchStarted(cluster.incarnation(second)))
+    cluster.step(SessionOpened(cluster.incarnation(second)))
     assert cluster.now == (second, [second], [first], 1) and cluster.partition.unclean_epoch == -1
 
 
@@ -184,7 +183,7 @@ def test_the_setting_does_it_by_itself_after_a_while_and_says_so() -> None:
     cluster.advance(UNCLEAN_GRACE_MS - 1)
     assert cluster.partition.leader == first, "it may be about to come back"
     cluster.now_ms += 1
-    warned = warnings(cluster, WatchStarted("nobody"))
+    warned = warnings(cluster, SessionOpened("nobody"))
     assert cluster.now == (third, [third], [], 1)
     assert len(warned) == 1 and "UNCLEAN" in warned[0] and "t-0" in warned[0] and f"[{first}]" in warned[0]
     cluster.restart()
@@ -228,8 +227,8 @@ def test_nobody_is_elected_uncleanly_because_the_coordinator_was_restarted() -> 
     before = cluster.partition.leader
     cluster.restart()
     for one in range(3):
-        cluster.advance(ACTOR_SESSION_MS // 4)
-        cluster.step(WatchStarted(cluster.incarnation(one)))
+        cluster.advance(SessionTimeouts.actor_ms // 4)
+        cluster.step(SessionOpened(cluster.incarnation(one)))
     cluster.advance(10 * UNCLEAN_GRACE_MS)
     assert cluster.partition.leader == before and cluster.partition.unclean_epoch == -1
 

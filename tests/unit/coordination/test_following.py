@@ -15,8 +15,7 @@ from rayqueue.actors.metadata.follower import MetadataFollower
 from rayqueue.actors.processes.directory_files import kept_token
 from rayqueue.actors.processes.directory_lock import DirectoryLock
 from rayqueue.actors.processes.ports import bind_server
-from rayqueue.coordination.records import ClusterRecord, ProducerIdsRecord, Record, encode_record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import ClusterRecord, ClusterState, ProducerIdsRecord, Record, encode_record
 from rayqueue.errors import NotController, StorageError
 from rayqueue.protocol.controller import MetadataBatch, WatchBeat, WatchRequest
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.events import WatchEnded, WatchStarted
-from rayqueue.coordination.image import GROUPS, MetadataImage
-from rayqueue.coordination.records import GroupActorRecord
+from rayqueue.coordination.controller import SessionClosed, SessionOpened
+from rayqueue.coordination.metadata import GROUPS, GroupActorRecord, MetadataImage
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
@@ -95,10 +94,10 @@ def test_the_end_of_one_changes_no_leader(cluster: Harness) -> None:
     cluster.create("a", 6)
     cluster.call(register(1, "g1.0"))
     end = len(cluster.log)
-    cluster.step(WatchStarted("g1.0"))
-    assert cluster.machine.is_watching("g1.0")
-    cluster.step(WatchEnded("g1.0"))
-    assert not cluster.machine.is_watching("g1.0")
+    cluster.step(SessionOpened("g1.0"))
+    assert cluster.machine.has_session("g1.0")
+    cluster.step(SessionClosed("g1.0"))
+    assert not cluster.machine.has_session("g1.0")
     cluster.broker(1)
     assert len(cluster.log) == end
 

@@ -7,8 +7,7 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.coordination.image import COORDINATOR, GROUPS, MetadataImage, state_records
-from rayqueue.coordination.records import Record, decode_record
+from rayqueue.coordination.metadata import COORDINATOR, GROUPS, MetadataImage, Record, decode_record
 from rayqueue.errors import ClusterMismatch, CorruptRecord
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -70,7 +69,7 @@ def lively(seed: int, steps: int = 40) -> Harness:
                 watching = [
                     process
                     for process in [*harness.state.replica_actors.values(), *harness.state.brokers.values()]
-                    if harness.machine.is_watching(process.incarnation)
+                    if harness.machine.has_session(process.incarnation)
                 ]
                 if watching:
                     harness.stop(rng.choice(watching).incarnation)
@@ -105,7 +104,7 @@ def test_a_snapshot_gives_the_same_image_and_the_same_future(seed: int) -> None:
 def test_a_snapshot_may_need_every_kind_of_record() -> None:
     kinds: set[type] = set()
     for seed in range(25):
-        kinds |= {type(record) for record in state_records(lively(seed).state)}
+        kinds |= {type(record) for record in lively(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}
 
 

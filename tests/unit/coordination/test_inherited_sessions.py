@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.events import WatchStarted
-from rayqueue.coordination.sessions import ACTOR_SESSION_MS, INHERITED_GRACE_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import SessionOpened
 from tests.unit.coordination.test_leadership import Cluster
 
 
@@ -15,12 +15,12 @@ def expired_after(silent_ms: int) -> int:
     first, second, third = cluster.partition.replicas
     cluster.restart({cluster.incarnation(first): silent_ms})
     for other in (second, third):
-        cluster.step(WatchStarted(cluster.incarnation(other)))
+        cluster.step(SessionOpened(cluster.incarnation(other)))
     waited = 0
     while cluster.now[0] == first:
         cluster.advance(1)
         waited += 1
-        assert waited <= ACTOR_SESSION_MS
+        assert waited <= SessionTimeouts.actor_ms
     assert cluster.now[0] == second
     return waited
 
@@ -28,11 +28,11 @@ def expired_after(silent_ms: int) -> int:
 @pytest.mark.parametrize(
     ("silent_ms", "after_ms"),
     [
-        (0, ACTOR_SESSION_MS),
-        (400, ACTOR_SESSION_MS - 400),
-        (ACTOR_SESSION_MS - INHERITED_GRACE_MS, INHERITED_GRACE_MS),
-        (ACTOR_SESSION_MS, INHERITED_GRACE_MS),
-        (50_000, INHERITED_GRACE_MS),
+        (0, SessionTimeouts.actor_ms),
+        (400, SessionTimeouts.actor_ms - 400),
+        (SessionTimeouts.actor_ms - SessionTimeouts.failover_ms, SessionTimeouts.failover_ms),
+        (SessionTimeouts.actor_ms, SessionTimeouts.failover_ms),
+        (50_000, SessionTimeouts.failover_ms),
     ],
 )
 def test_a_silent_process_has_a_session_from_when_it_was_last_heard(silent_ms: int, after_ms: int) -> None:
@@ -44,10 +44,10 @@ def test_one_that_comes_in_time_stays_and_strangers_do_not_matter() -> None:
     before = cluster.now
     first, second, third = cluster.partition.replicas
     cluster.restart({cluster.incarnation(first): 10_000, "another": 10_000})
-    cluster.advance(INHERITED_GRACE_MS - 1)
+    cluster.advance(SessionTimeouts.failover_ms - 1)
     for one in (first, second, third):
-        cluster.step(WatchStarted(cluster.incarnation(one)))
-    cluster.advance(10 * ACTOR_SESSION_MS)
+        cluster.step(SessionOpened(cluster.incarnation(one)))
+    cluster.advance(10 * SessionTimeouts.actor_ms)
     assert cluster.now == before
 
 
@@ -57,8 +57,8 @@ def test_one_that_was_not_heard_of_has_the_whole_time() -> None:
     _, second, third = cluster.partition.replicas
     cluster.restart({cluster.incarnation(second): 0})
     for other in (second, third):
-        cluster.step(WatchStarted(cluster.incarnation(other)))
-    cluster.advance(ACTOR_SESSION_MS - 1)
+        cluster.step(SessionOpened(cluster.incarnation(other)))
+    cluster.advance(SessionTimeouts.actor_ms - 1)
     assert cluster.now == before
     cluster.advance(1)
     assert cluster.now[0] == second

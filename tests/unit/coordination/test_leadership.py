@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rayqueue.coordination.events import Append, Event, Stalled, Tick, WatchEnded, WatchStarted
-from rayqueue.coordination.records import PartitionRecord
-from rayqueue.coordination.sessions import ACTOR_GRACE_MS, ACTOR_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import Append, Event, SessionClosed, SessionOpened, Stalled, Tick
+from rayqueue.coordination.metadata import PartitionRecord
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.controller import AlterConfigRequest, AlterPartition, AlterPartitionsRequest, ElectLeadersRequest
 from tests.unit.coordination.harness import Harness, create, spec
@@ -86,10 +86,10 @@ def test_a_leader_that_is_lost_is_followed_by_the_next_in_sync() -> None:
 def test_a_stream_that_is_opened_anew_in_time_changes_nothing() -> None:
     cluster = Cluster()
     before, leader = cluster.now, cluster.partition.leader
-    cluster.step(WatchEnded(cluster.incarnation(leader)))
-    cluster.advance(ACTOR_GRACE_MS - 1)
-    cluster.step(WatchStarted(cluster.incarnation(leader)))
-    cluster.advance(10 * ACTOR_SESSION_MS)
+    cluster.step(SessionClosed(cluster.incarnation(leader)))
+    cluster.advance(SessionTimeouts.reconnect_ms - 1)
+    cluster.step(SessionOpened(cluster.incarnation(leader)))
+    cluster.advance(10 * SessionTimeouts.actor_ms)
     assert cluster.now == before
 
 
@@ -101,9 +101,9 @@ def test_a_coordinator_that_stood_still_waits_for_those_that_have_left_it() -> N
     cluster.stop(cluster.incarnation(first))
     cluster.step(Stalled())
     cluster.stop(cluster.incarnation(second))
-    cluster.advance(ACTOR_SESSION_MS - 1)
+    cluster.advance(SessionTimeouts.actor_ms - 1)
     assert cluster.now == before
-    cluster.step(WatchStarted(cluster.incarnation(first)))
+    cluster.step(SessionOpened(cluster.incarnation(first)))
     cluster.advance(1)
     assert cluster.now == (first, sorted([first, third]), [], 0), "who has not come back by then is gone"
     cluster.lose(first)
@@ -175,7 +175,7 @@ def test_a_process_that_was_thought_lost_goes_on() -> None:
     first, second, third = cluster.partition.replicas
     for lost in (third, second, first):
         cluster.lose(lost)
-    cluster.step(WatchStarted(cluster.incarnation(first)))
+    cluster.step(SessionOpened(cluster.incarnation(first)))
     assert cluster.now == (first, [first], [second], 0), "the same process, so the same epoch"
     assert cluster.ask([first]) == "", "and it may ask again"
 
@@ -185,9 +185,9 @@ def test_after_a_restart_of_the_coordinator_processes_have_time_to_come_back() -
     before = cluster.now
     first, second, _ = cluster.partition.replicas
     cluster.restart()
-    cluster.advance(ACTOR_SESSION_MS - 1)
-    cluster.step(WatchStarted(cluster.incarnation(second)))
-    cluster.step(WatchStarted(cluster.incarnation(first)))
+    cluster.advance(SessionTimeouts.actor_ms - 1)
+    cluster.step(SessionOpened(cluster.incarnation(second)))
+    cluster.step(SessionOpened(cluster.incarnation(first)))
     assert cluster.now == before
     cluster.advance(1)
     assert cluster.now == (first, sorted([first, second]), [], 0)
@@ -206,11 +206,11 @@ def test_a_coordinator_that_ends_while_it_writes_down_a_loss_leaves_no_partition
     first, second, third = cluster.partition.replicas
     others = [cluster.incarnation(second), cluster.incarnation(third)]
     cluster.stop(cluster.incarnation(first))
-    cluster.now_ms += ACTOR_GRACE_MS
+    cluster.now_ms += SessionTimeouts.reconnect_ms
     forget_after_first(cluster, Tick())
     for one in others:
-        cluster.step(WatchStarted(one))
-    cluster.advance(10 * ACTOR_SESSION_MS)
+        cluster.step(SessionOpened(one))
+    cluster.advance(10 * SessionTimeouts.actor_ms)
     assert cluster.now == (second, sorted([second, third]), [], 1)
 
 
@@ -221,9 +221,9 @@ def test_a_coordinator_that_ends_while_it_writes_down_a_return_leaves_no_partiti
         cluster.lose(lost)
     assert cluster.now == (first, [first], [second], 0)
     eligible = cluster.incarnation(second)
-    forget_after_first(cluster, WatchStarted(eligible))
-    cluster.step(WatchStarted(eligible))
-    cluster.advance(10 * ACTOR_SESSION_MS)
+    forget_after_first(cluster, SessionOpened(eligible))
+    cluster.step(SessionOpened(eligible))
+    cluster.advance(10 * SessionTimeouts.actor_ms)
     assert cluster.now == (second, [second], [first], 1)
 
 
@@ -327,18 +327,18 @@ def test_whatever_happens_only_who_holds_all_acked_records_leads(seed: int) -> N
         broker_id = rng.randrange(3)
         incarnation = cluster.incarnation(broker_id)
         match rng.choice(["break", "open", "start", "pass", "shrink", "grow", "restart", "prefer"]):
-            case "break" if cluster.machine.is_watching(incarnation):
+            case "break" if cluster.machine.has_session(incarnation):
                 cluster.stop(incarnation)
-            case "open" if not cluster.machine.is_watching(incarnation):
-                cluster.step(WatchStarted(incarnation))
+            case "open" if not cluster.machine.has_session(incarnation):
+                cluster.step(SessionOpened(incarnation))
             case "start":
                 cluster.start_again(broker_id)
             case "pass":
-                cluster.advance(rng.choice([1, ACTOR_GRACE_MS, ACTOR_SESSION_MS]))
+                cluster.advance(rng.choice([1, SessionTimeouts.reconnect_ms, SessionTimeouts.actor_ms]))
             case "shrink" | "grow" as change:
                 p = cluster.partition
                 wished = set(p.isr) - {broker_id} if change == "shrink" else {*p.isr, broker_id}
-                leads = (p.leader, 0) not in cluster.state.lost and p.leader in wished
+                leads = (p.leader, 0) not in cluster.state.fenced_actors and p.leader in wished
                 if leads and cluster.ask(sorted(wished)) == "":
                     holds |= wished  # the leader has seen it caught up
             case "restart":
@@ -375,6 +375,6 @@ def test_after_all_were_killed_those_that_come_back_need_not_wait_for_one_that_d
     cluster.restart()  # nobody watches; all of them count as there for a while
     cluster.start_again(first)
     cluster.start_again(second)
-    cluster.advance(ACTOR_SESSION_MS)
+    cluster.advance(SessionTimeouts.actor_ms)
     leader, isr, _, _ = cluster.now
     assert leader in (first, second) and third not in isr

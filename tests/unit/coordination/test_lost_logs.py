@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.coordination.events import WatchStarted
+from rayqueue.coordination.controller import SessionOpened
 from rayqueue.protocol.controller import Reassignment, ReassignPartitionsRequest
 from tests.unit.coordination.test_unclean import Machines
 
@@ -11,7 +11,7 @@ def test_one_that_is_just_being_added_and_led_is_compared_with_the_others_when_i
     machines = Machines(**{"min.insync.replicas": "1"})
     for broker_id in (3, 4):
         machines.broker(broker_id, pool=1)
-        machines.step(WatchStarted(f"i{broker_id}.0.0"))
+        machines.step(SessionOpened(f"i{broker_id}.0.0"))
     before = machines.partition.replicas
     change = Reassignment(machines.partition.topic_id, 0, [3, 4])
     assert machines.call(ReassignPartitionsRequest([change])).results[0].error == ""

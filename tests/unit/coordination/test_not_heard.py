@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.events import WatchEnded, WatchStarted
-from rayqueue.coordination.sessions import ACTOR_GRACE_MS, ACTOR_SESSION_MS, INHERITED_GRACE_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import SessionClosed, SessionOpened
 from tests.unit.coordination.harness import create, spec
 from tests.unit.coordination.test_leadership import Cluster
 
 
 @pytest.mark.parametrize("survivor", range(3))
-@pytest.mark.parametrize("after_ms", [0, 2 * ACTOR_SESSION_MS])
+@pytest.mark.parametrize("after_ms", [0, 2 * SessionTimeouts.actor_ms])
 def test_after_a_stop_of_all_whoever_comes_back_leads(survivor: int, after_ms: int) -> None:
     """All were in sync. The others count as there until they have been missed; nothing may be left to them alone."""
     cluster = Cluster(**{"min.insync.replicas": "1"})
     cluster.restart()
     cluster.advance(after_ms)
     cluster.start_again(survivor)
-    cluster.advance(2 * ACTOR_SESSION_MS)
+    cluster.advance(2 * SessionTimeouts.actor_ms)
     assert cluster.now[:2] == (survivor, [survivor])
 
 
@@ -26,12 +26,12 @@ def test_who_was_not_heard_when_the_leader_was_lost_leads_once_it_is() -> None:
     cluster = Cluster(**{"min.insync.replicas": "1"})
     first, second, third = cluster.partition.replicas
     cluster.lose(third)
-    cluster.step(WatchEnded(cluster.incarnation(first)))
-    cluster.advance(ACTOR_GRACE_MS - 1)
-    cluster.step(WatchEnded(cluster.incarnation(second)))
+    cluster.step(SessionClosed(cluster.incarnation(first)))
+    cluster.advance(SessionTimeouts.reconnect_ms - 1)
+    cluster.step(SessionClosed(cluster.incarnation(second)))
     cluster.advance(1)
     assert cluster.now[:2] == (first, sorted([first, second])), "both may be gone for good"
-    cluster.step(WatchStarted(cluster.incarnation(second)))
+    cluster.step(SessionOpened(cluster.incarnation(second)))
     assert cluster.now[:2] == (second, [second])
 
 
@@ -40,11 +40,11 @@ def test_a_follower_that_is_lost_while_the_leader_opens_its_stream_anew_is_not_w
     """Whether another follower is heard then, or none."""
     cluster = Cluster()
     first, second, _ = cluster.partition.replicas
-    cluster.restart({cluster.incarnation(second): 10 * ACTOR_SESSION_MS})
+    cluster.restart({cluster.incarnation(second): 10 * SessionTimeouts.actor_ms})
     for place in heard:
-        cluster.step(WatchStarted(cluster.incarnation(cluster.partition.replicas[place])))
-    cluster.advance(INHERITED_GRACE_MS)
-    cluster.step(WatchStarted(cluster.incarnation(first)))
+        cluster.step(SessionOpened(cluster.incarnation(cluster.partition.replicas[place])))
+    cluster.advance(SessionTimeouts.failover_ms)
+    cluster.step(SessionOpened(cluster.incarnation(first)))
     assert cluster.now == (first, sorted({0, 1, 2} - {second}), [], 0)
 
 

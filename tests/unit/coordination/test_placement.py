@@ -1,4 +1,4 @@
-"""Placement, for any cluster: valid, spread, balanced. And the machine under any commands."""
+"""ReplicaPlacer, for any cluster: valid, spread, balanced. And the machine under any commands."""
 
 from __future__ import annotations
 
@@ -8,9 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.coordination.placement import Placement
-from rayqueue.coordination.records import BrokerRecord, BrokerStateRecord, PartitionRecord, TopicRecord, decode_record
-from rayqueue.coordination.state import ClusterState
+from rayqueue.coordination.metadata import (
+    BrokerFencingRecord,
+    BrokerRecord,
+    ClusterState,
+    PartitionRecord,
+    TopicRecord,
+    decode_record,
+)
+from rayqueue.coordination.placement import ReplicaPlacer
 from rayqueue.errors import InvalidReplicationFactor
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -35,9 +41,9 @@ def cluster_of(shape: list[tuple[int, int]]) -> ClusterState:
 def test_replicas_are_spread_and_balanced(shape: list[tuple[int, int]], factor: int, partitions: int) -> None:
     factor = min(factor, len(shape))
     state = cluster_of(shape)
-    placement = Placement(state)
+    placement = ReplicaPlacer(state)
     placed = [placement.place(factor) for _ in range(partitions)]
-    again = Placement(state)
+    again = ReplicaPlacer(state)
     assert placed == [again.place(factor) for _ in range(partitions)], "the same state gives the same placement"
     nodes = {node for node, _ in shape}
     slots: Counter[tuple[int, int]] = Counter()
@@ -62,7 +68,7 @@ def test_added_partitions_even_out_what_is_there(shape: list[tuple[int, int]], o
     state.replay(TopicRecord("t", b"t" * 16, b"", False, ""))
     for number in range(on_first):
         state.replay(PartitionRecord(b"t" * 16, number, [0], [0], [0], [], 0, 0, 0))
-    placement = Placement(state)
+    placement = ReplicaPlacer(state)
     leaders = Counter(placement.place(1).replicas[0] for _ in range(added))
     others = [leaders[b] for b in range(1, len(shape))]
     if others and on_first >= added:
@@ -74,7 +80,7 @@ def test_added_partitions_even_out_what_is_there(shape: list[tuple[int, int]], o
 @given(st.integers(2, 6), st.integers(1, 2), st.integers(2, 5), st.integers(1, 60))
 def test_among_equal_nodes_replicas_are_even(nodes: int, on_each: int, factor: int, partitions: int) -> None:
     count = nodes * on_each
-    placement = Placement(cluster_of([(broker_id // on_each, 2) for broker_id in range(count)]))
+    placement = ReplicaPlacer(cluster_of([(broker_id // on_each, 2) for broker_id in range(count)]))
     placed = [placement.place(min(factor, count)).replicas for _ in range(partitions)]
     held = Counter(broker_id for replicas in placed for broker_id in replicas)
     counts = [held[broker_id] for broker_id in range(count)]
@@ -86,7 +92,7 @@ def test_what_a_dead_broker_led_is_led_by_all_the_others(
     nodes: int, factor: int, partitions: int, data: st.DataObject
 ) -> None:
     """The next of a partition's replicas takes over: were it always the same one, it would lead twice as many."""
-    placement = Placement(cluster_of([(broker_id, 2) for broker_id in range(nodes)]))
+    placement = ReplicaPlacer(cluster_of([(broker_id, 2) for broker_id in range(nodes)]))
     placed = [placement.place(min(factor, nodes)).replicas for _ in range(partitions)]
     dead = data.draw(st.integers(0, nodes - 1))
     leaders = Counter(next(one for one in replicas if one != dead) for replicas in placed)
@@ -101,7 +107,7 @@ def test_leaders_are_placed_by_who_is_wanted_and_not_by_who_stands_in() -> None:
     for number in range(4):
         replicas = [number % 2, 1 - number % 2]
         state.replay(PartitionRecord(b"t" * 16, number, replicas, [0, 0], [1], [], 1, 1, 1))
-    placement = Placement(state)
+    placement = ReplicaPlacer(state)
     assert sorted(placement.place(2).replicas[0] for _ in range(2)) == [0, 1]
 
 
@@ -109,12 +115,12 @@ def test_leaders_are_placed_by_who_is_wanted_and_not_by_who_stands_in() -> None:
 def test_nothing_is_placed_on_brokers_that_are_not_alive(shape: list[tuple[int, int]], down: set[int]) -> None:
     state = cluster_of(shape)
     for broker_id in down & set(range(len(shape))):
-        state.replay(BrokerStateRecord(broker_id, False))
+        state.replay(BrokerFencingRecord(broker_id, False))
     alive = set(range(len(shape))) - down
     if alive:
-        assert set(Placement(state).place(len(alive)).replicas) == alive
+        assert set(ReplicaPlacer(state).place(len(alive)).replicas) == alive
     with pytest.raises(InvalidReplicationFactor):
-        Placement(state).place(len(alive) + 1)
+        ReplicaPlacer(state).place(len(alive) + 1)
 
 
 commands = st.one_of(
@@ -152,7 +158,7 @@ def test_any_sequence_of_commands_keeps_the_invariants_and_replays_to_the_same_s
                 cluster.actor(broker_id, slot, generation[broker_id, slot])
             case ("stop", broker_id, slot, _):
                 incarnation = f"a{broker_id}/{slot}.{generation[broker_id, slot]}"
-                if cluster.machine.is_watching(incarnation):
+                if cluster.machine.has_session(incarnation):
                     cluster.stop(incarnation)
             case _:
                 cluster.send(command)

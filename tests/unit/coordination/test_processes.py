@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.events import Applied, Committed, WatchStarted
-from rayqueue.coordination.machine import METADATA_WAIT_MS, FormatCluster
-from rayqueue.coordination.sessions import BROKER_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -110,7 +109,7 @@ def test_a_late_registration_never_heard_before_is_taken_and_who_it_replaced_mus
     cluster.actor(0, 0, generation=3)
     with pytest.raises(ProcessReplaced):
         cluster.call(late)
-    assert cluster.state.replica_actors[0, 0].incarnation == "a0/0.3" and (0, 0) not in cluster.state.lost
+    assert cluster.state.replica_actors[0, 0].incarnation == "a0/0.3" and (0, 0) not in cluster.state.fenced_actors
 
 
 def test_metadata_that_do_not_know_a_process_they_had_taken_are_an_older_copy(cluster: Harness) -> None:
@@ -264,29 +263,29 @@ def test_when_the_disk_does_not_answer_the_caller_is_told_that_nothing_is_known(
 
 def test_a_broker_without_a_stream_stops_counting_and_counts_again_when_it_is_back(cluster: Harness) -> None:
     cluster.stop("b1.0")
-    cluster.advance(BROKER_SESSION_MS - 1)
-    assert [b.broker_id for b in cluster.state.alive_brokers()] == [0, 1]
+    cluster.advance(SessionTimeouts.broker_ms - 1)
+    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
     cluster.advance(1)
-    assert [b.broker_id for b in cluster.state.alive_brokers()] == [0]
+    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0]
     cluster.create("a", 2)
     assert {p.leader for _, p in cluster.state.partitions()} == {0}
     cluster.broker(1, actors=False)
-    assert [b.broker_id for b in cluster.state.alive_brokers()] == [0, 1]
+    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
 
 
 def test_a_new_coordinator_gives_brokers_time_to_come(cluster: Harness) -> None:
     cluster.advance(10_000)
     cluster.restart()
     cluster.broker(0, actors=False)
-    cluster.advance(BROKER_SESSION_MS)
-    assert [b.broker_id for b in cluster.state.alive_brokers()] == [0]
+    cluster.advance(SessionTimeouts.broker_ms)
+    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0]
 
 
 def test_a_stream_that_is_opened_before_the_old_one_ends_keeps_the_broker_alive(cluster: Harness) -> None:
     cluster.broker(1, actors=False)  # a second stream of the same process
     cluster.stop("b1.0")
-    cluster.advance(2 * BROKER_SESSION_MS)
-    assert [b.broker_id for b in cluster.state.alive_brokers()] == [0, 1]
+    cluster.advance(2 * SessionTimeouts.broker_ms)
+    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
 
 
 # --- producer ids and recovery --------------------------------------------------------------------------------------
@@ -319,24 +318,24 @@ def test_an_actor_leads_once_it_has_applied_its_own_registration(cluster: Harnes
     """`start` waits for this: between watching and leading lies the opening of all logs."""
     cluster.create("t", 2)
     actor = cluster.state.replica_actors[0, 1]
-    assert cluster.machine.leads(actor)
+    assert cluster.machine.is_ready(actor)
     before = len(cluster.log)
     cluster.actor(0, 1, generation=1)
     successor = cluster.state.replica_actors[0, 1]
     cluster.step(Applied(successor.incarnation, before))
-    assert not cluster.machine.leads(successor) and not cluster.machine.leads(actor)
+    assert not cluster.machine.is_ready(successor) and not cluster.machine.is_ready(actor)
     cluster.step(Applied(successor.incarnation, len(cluster.log)))
-    assert cluster.machine.leads(successor)
+    assert cluster.machine.is_ready(successor)
     cluster.stop(successor.incarnation)
-    assert not cluster.machine.leads(successor)
+    assert not cluster.machine.is_ready(successor)
 
 
 def test_after_a_restart_of_the_coordinator_an_actor_leads_when_it_says_so_again(cluster: Harness) -> None:
     cluster.apply_all()
     actor = cluster.state.replica_actors[1, 0]
-    assert cluster.machine.leads(actor)
+    assert cluster.machine.is_ready(actor)
     cluster.restart()
-    assert not cluster.machine.leads(actor)
-    cluster.step(WatchStarted(actor.incarnation))
+    assert not cluster.machine.is_ready(actor)
+    cluster.step(SessionOpened(actor.incarnation))
     cluster.step(Applied(actor.incarnation, len(cluster.log)))
-    assert cluster.machine.leads(actor)
+    assert cluster.machine.is_ready(actor)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.quorum.events import Action
-from rayqueue.coordination.quorum.messages import Membership, Voter
-from rayqueue.coordination.quorum.status import PeerStatus, QuorumStatus
-from rayqueue.coordination.quorum_voters import CoordinatorPlace, next_change, voters_wanted
+from rayqueue.coordination.node import VoterCandidate, next_membership_change
+from rayqueue.coordination.placement import voters_wanted
+from rayqueue.raft.messages import Action, Membership, Voter
+from rayqueue.raft.raft import PeerStatus, QuorumStatus
 
 
 def v(coordinator_id: int, directory_id: str = "x") -> Voter:
@@ -22,9 +22,9 @@ def status(voters: str, learners: str = "", ready: str = "", me: int = 1) -> Quo
     return QuorumStatus(v(me), "leader", 2, v(me), membership, 9, 9, peers)
 
 
-def coordinators(nodes: str, dead: str = "") -> list[CoordinatorPlace]:
+def coordinators(nodes: str, dead: str = "") -> list[VoterCandidate]:
     """Coordinators 1, 2, ... on the nodes named by letters."""
-    return [CoordinatorPlace(v(b), node, str(b) not in dead) for b, node in enumerate(nodes, 1)]
+    return [VoterCandidate(v(b), node, str(b) not in dead) for b, node in enumerate(nodes, 1)]
 
 
 @pytest.mark.parametrize(("count", "wanted"), [(0, 1), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (100, 5)])
@@ -66,14 +66,14 @@ def test_an_odd_number_votes(count: int, wanted: int) -> None:
         (status("1234"), coordinators("abbd"), (Action.REMOVE, v(3))),
     ],
 )
-def test_next_change(now: QuorumStatus, there: list[CoordinatorPlace], change: tuple[Action, Voter] | None) -> None:
-    assert next_change(now, there, 5) == change
+def test_next_change(now: QuorumStatus, there: list[VoterCandidate], change: tuple[Action, Voter] | None) -> None:
+    assert next_membership_change(now, there, 5) == change
 
 
 def test_a_new_directory_replaces_the_old_one() -> None:
-    places = [*coordinators("ab"), CoordinatorPlace(v(3, "new"), "c", True)]
-    assert next_change(status("123"), places, 5) == (Action.REMOVE, v(3))
-    assert next_change(status("12"), places, 5) == (Action.ADD_LEARNER, v(3, "new"))
+    places = [*coordinators("ab"), VoterCandidate(v(3, "new"), "c", True)]
+    assert next_membership_change(status("123"), places, 5) == (Action.REMOVE, v(3))
+    assert next_membership_change(status("12"), places, 5) == (Action.ADD_LEARNER, v(3, "new"))
 
 
 def test_it_comes_to_rest() -> None:
@@ -83,7 +83,7 @@ def test_it_comes_to_rest() -> None:
         membership = Membership((v(1),))
         for _ in range(40):
             peers = [PeerStatus(x, 9, 0, True) for x in (*membership.voters, *membership.learners) if x != v(1)]
-            change = next_change(QuorumStatus(v(1), "leader", 2, v(1), membership, 9, 9, peers), there, 5)
+            change = next_membership_change(QuorumStatus(v(1), "leader", 2, v(1), membership, 9, 9, peers), there, 5)
             if change is None:
                 break
             action, voter = change

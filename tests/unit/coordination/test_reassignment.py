@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from rayqueue.coordination.events import Append, Call
-from rayqueue.coordination.sessions import ACTOR_GRACE_MS, ACTOR_SESSION_MS, BROKER_SESSION_MS
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import Append, Call
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
@@ -52,7 +52,7 @@ def test_a_broker_that_is_gone_is_missed_until_its_replicas_are_elsewhere() -> N
     cluster = Moving()
     cluster.stop("b1.0")
     cluster.lose(1)
-    cluster.advance(BROKER_SESSION_MS)
+    cluster.advance(SessionTimeouts.broker_ms)
     assert shown() == [0, 1, 2, 3, 4], "it has a replica"
     cluster.reassign([0, 2])
     cluster.isr([0, 2])
@@ -329,16 +329,16 @@ def test_whatever_happens_meanwhile_only_who_holds_all_acked_records_leads(seed:
         minimum = int(cluster.minimum())
         broker_id = rng.randrange(BROKERS)
         match rng.choice(EVENTS):
-            case "lose" if cluster.machine.is_watching(cluster.incarnation(broker_id)):
+            case "lose" if cluster.machine.has_session(cluster.incarnation(broker_id)):
                 cluster.lose(broker_id)
             case "start":
                 cluster.start_again(broker_id)
             case "pass":
-                cluster.advance(rng.choice([1, ACTOR_GRACE_MS, ACTOR_SESSION_MS]))
+                cluster.advance(rng.choice([1, SessionTimeouts.reconnect_ms, SessionTimeouts.actor_ms]))
             case "shrink" | "grow" as change:
                 p = cluster.p
                 wished = set(p.isr) - {broker_id} if change == "shrink" else {*p.isr, broker_id}
-                if (p.leader, 0) not in cluster.state.lost and p.leader in wished and broker_id in p.replicas:
+                if (p.leader, 0) not in cluster.state.fenced_actors and p.leader in wished and broker_id in p.replicas:
                     try:
                         if cluster.isr(sorted(wished)) == "":
                             holds |= wished  # the leader has seen it caught up

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.coordination.reconcile import NodeView, Wanted, plan
+from rayqueue.coordination.placement import BrokerCount, NodeView, plan_brokers
 
 NODES = ["n0", "n1", "n2", "n3"]
 nodes = st.lists(st.sampled_from(NODES), unique=True).flatmap(
@@ -15,8 +15,8 @@ nodes = st.lists(st.sampled_from(NODES), unique=True).flatmap(
 )
 assigned = st.dictionaries(st.integers(0, 5), st.sampled_from(NODES), max_size=4)
 known = st.sets(st.integers(0, 8), max_size=5)
-wanted = st.builds(Wanted, st.integers(1, 7), st.booleans())
-EACH = Wanted.of(None)
+wanted = st.builds(BrokerCount, st.integers(1, 7), st.booleans())
+EACH = BrokerCount.of(None)
 
 
 def view(node_id: str, *on_disk: int) -> NodeView:
@@ -25,10 +25,10 @@ def view(node_id: str, *on_disk: int) -> NodeView:
 
 @given(nodes, assigned, known, st.sets(st.integers(0, 5)), wanted)
 def test_the_plan_is_stable_and_moves_nobody(
-    nodes: tuple[NodeView, ...], assigned: dict[int, str], known: set[int], down: set[int], wanted: Wanted
+    nodes: tuple[NodeView, ...], assigned: dict[int, str], known: set[int], down: set[int], wanted: BrokerCount
 ) -> None:
     running = set(assigned) - down
-    result = plan(nodes, assigned, running, known, wanted)
+    result = plan_brokers(nodes, assigned, running, known, wanted)
     alive = {node.node_id for node in nodes}
     assert set(result.values()) <= alive
     assert all(result[b] == node for b, node in assigned.items() if node in alive), "one that runs stays where it is"
@@ -46,43 +46,45 @@ def test_the_plan_is_stable_and_moves_nobody(
         assert result and len(set(result) | known) >= wanted.at_least
         enough = len(set(result) | known) == wanted.at_least or len(result) == 1
         assert not new or enough or wanted.on_every_node
-    assert plan(nodes, result, running, known | set(result), wanted) == result, "the second plan changes something"
+    assert plan_brokers(nodes, result, running, known | set(result), wanted) == result, (
+        "the second plan changes something"
+    )
 
 
 def test_a_fresh_cluster_gets_one_broker_a_node_or_as_many_as_are_wanted() -> None:
     fresh = [view("n0"), view("n1")]
-    assert plan(fresh, {}, [], [], EACH) == {0: "n0", 1: "n1"}
-    assert plan(fresh, {}, [], [], Wanted.of(3)) == {0: "n0", 1: "n1", 2: "n0"}
-    assert plan(fresh, {}, [], [], Wanted.of(1)) == {0: "n0"}
-    assert plan([], {}, [], [], Wanted.of(3)) == {}
+    assert plan_brokers(fresh, {}, [], [], EACH) == {0: "n0", 1: "n1"}
+    assert plan_brokers(fresh, {}, [], [], BrokerCount.of(3)) == {0: "n0", 1: "n1", 2: "n0"}
+    assert plan_brokers(fresh, {}, [], [], BrokerCount.of(1)) == {0: "n0"}
+    assert plan_brokers([], {}, [], [], BrokerCount.of(3)) == {}
 
 
 def test_a_node_that_joins_gets_a_broker_with_a_new_id() -> None:
-    assert plan([view("n0", 0), view("n1")], {0: "n0"}, [0], [0], EACH) == {0: "n0", 1: "n1"}
+    assert plan_brokers([view("n0", 0), view("n1")], {0: "n0"}, [0], [0], EACH) == {0: "n0", 1: "n1"}
 
 
 def test_a_lost_node_is_not_replaced_as_its_data_may_come_back() -> None:
-    assert plan([view("n0", 0)], {0: "n0", 1: "n1"}, [0], [0, 1], Wanted.of(2)) == {0: "n0"}
+    assert plan_brokers([view("n0", 0)], {0: "n0", 1: "n1"}, [0], [0, 1], BrokerCount.of(2)) == {0: "n0"}
     back = [view("n0", 0), view("n9", 1)]  # the same disk under a new node id
-    assert plan(back, {0: "n0"}, [0], [0, 1], Wanted.of(2)) == {0: "n0", 1: "n9"}
+    assert plan_brokers(back, {0: "n0"}, [0], [0, 1], BrokerCount.of(2)) == {0: "n0", 1: "n9"}
 
 
 def test_a_cluster_whose_brokers_are_all_lost_gets_one_that_is_new() -> None:
-    assert plan([view("n0")], {}, [], [0], Wanted.of(1)) == {1: "n0"}
+    assert plan_brokers([view("n0")], {}, [], [0], BrokerCount.of(1)) == {1: "n0"}
 
 
 def test_what_is_wanted_only_grows() -> None:
-    assert Wanted.of(3).more(2) == Wanted.of(3) and Wanted.of(2).more(3) == Wanted.of(3)
-    assert Wanted.of(3).more(None) == EACH.more(3) == Wanted(3, True)
+    assert BrokerCount.of(3).more(2) == BrokerCount.of(3) and BrokerCount.of(2).more(3) == BrokerCount.of(3)
+    assert BrokerCount.of(3).more(None) == EACH.more(3) == BrokerCount(3, True)
 
 
 def test_a_node_that_is_back_before_its_loss_is_noticed_waits_for_its_own_brokers() -> None:
     noticed_late = [view("n0", 0), view("n1", 1), view("n9", 1)]  # n1 is dead, n9 is the same machine again
     assigned = {0: "n0", 1: "n1"}
-    assert plan(noticed_late, assigned, [0], [0, 1], EACH) == assigned
-    assert plan([view("n0", 0), view("n9", 1)], assigned, [0], [0, 1], EACH) == {0: "n0", 1: "n9"}
+    assert plan_brokers(noticed_late, assigned, [0], [0, 1], EACH) == assigned
+    assert plan_brokers([view("n0", 0), view("n9", 1)], assigned, [0], [0, 1], EACH) == {0: "n0", 1: "n9"}
 
 
 def test_directories_that_all_nodes_share_are_spread() -> None:
     shared = [view(node, 0, 1, 2) for node in ("n0", "n1", "n2")]
-    assert sorted(plan(shared, {}, [], [0, 1, 2], EACH).values()) == ["n0", "n1", "n2"]
+    assert sorted(plan_brokers(shared, {}, [], [0, 1, 2], EACH).values()) == ["n0", "n1", "n2"]

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.events import WatchStarted
-from rayqueue.coordination.upkeep import UNCLEAN_GRACE_MS
+from rayqueue.coordination.controller import UNCLEAN_GRACE_MS, SessionOpened
 from rayqueue.protocol.controller import ElectLeadersRequest, Resignation, ResignRequest
 from tests.unit.coordination.test_leadership import Cluster
 
@@ -114,7 +113,7 @@ def test_a_leader_that_resigns_alone_is_followed_by_the_first_that_comes_back(ho
     resign(cluster, first)
     assert cluster.now == (-1, [first], [second], 1)
     if how == "returns":
-        cluster.step(WatchStarted(cluster.incarnation(second)))
+        cluster.step(SessionOpened(cluster.incarnation(second)))
     else:
         cluster.start_again(second)
     assert cluster.now[0] == second and cluster.now[3] == 2

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.cluster_rules import check_cluster_config
-from rayqueue.coordination.events import Append, Call
-from rayqueue.coordination.records import PartitionRecord
+from rayqueue.coordination.controller import Append, Call
+from rayqueue.coordination.metadata import PartitionRecord
+from rayqueue.coordination.topics import check_cluster_config
 from rayqueue.errors import ConfigError
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
@@ -112,7 +112,7 @@ def test_a_default_counts_brokers_that_are_away(cluster: Harness) -> None:
     """Else a topic made in that moment would have fewer replicas for ever, and nobody would have asked for it."""
     cluster.stop("b2.0")
     cluster.advance(60_000)
-    assert len(cluster.state.alive_brokers()) == 2
+    assert len(cluster.state.unfenced_brokers()) == 2
     refused = failure(cluster, spec("a"))
     assert refused.error == "InvalidReplicationFactor"
     assert cluster.change(create(spec("a", replication_factor=2))).results == [NamedError("a")]

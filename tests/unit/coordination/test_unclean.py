@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.coordination.events import WatchStarted
-from rayqueue.coordination.unclean import awaits_logs
+from rayqueue.coordination.controller import SessionOpened
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.controller import (
     LogEnd,
@@ -28,7 +27,7 @@ class Machines(Cluster):
         self.generations[broker_id] += 1
         incarnation = f"i{broker_id}.0.{self.generations[broker_id]}"
         self.call(RegisterReplicaActor(broker_id, 0, incarnation, "h", 1, unclean, before))
-        self.step(WatchStarted(incarnation))
+        self.step(SessionOpened(incarnation))
 
     def power_failure(self) -> None:
         """Everything goes down, and the coordinator is first to be back: it does not know yet who is gone."""
@@ -138,7 +137,7 @@ def test_of_two_that_are_equal_one_that_is_there_leads_and_a_single_highest_is_w
     machines.lose(first)
     machines.report(third, 0, 60)
     assert machines.partition.leader == (second if others == 75 else -1)
-    machines.step(WatchStarted(machines.incarnation(first)))
+    machines.step(SessionOpened(machines.incarnation(first)))
     assert machines.partition.leader == (second if others == 75 else first)
 
 
@@ -244,7 +243,7 @@ def test_the_highest_that_goes_down_once_more_has_to_say_anew_what_it_holds(flus
     first, second, third = machines.partition.replicas
     for broker_id in (first, second, third):
         machines.lose_records(broker_id)
-    assert awaits_logs(machines.partition)
+    assert machines.partition.awaits_log_ends
     machines.report(first, 0, 9)
     machines.start(first, unclean)
     machines.report(second, 0, 8)
@@ -264,7 +263,7 @@ def test_the_highest_that_only_broke_its_stream_leads_when_it_is_heard_of_again(
     machines.lose(first)
     machines.report(second, 0, 8)
     machines.report(third, 0, 7)
-    machines.step(WatchStarted(machines.incarnation(first)))
+    machines.step(SessionOpened(machines.incarnation(first)))
     assert machines.partition.leader == first
 
 
@@ -305,7 +304,7 @@ def test_whatever_comes_and_goes_a_leader_has_all_that_was_acked_or_the_highest_
     ends, acked, by_log = dict.fromkeys(range(3), 0), 0, 0
     for _ in range(80):
         p = machines.partition
-        there = [b for b in range(3) if machines.state.is_there(p, b)]
+        there = [b for b in range(3) if machines.state.is_online(p, b)]
         step, who, distrusted = rng.randrange(5), rng.randrange(3), set[int]()
         if step == 0 and set(p.isr) <= set(there) and len(p.isr) >= 2:
             acked = ends[p.leader] + 1
@@ -322,10 +321,10 @@ def test_whatever_comes_and_goes_a_leader_has_all_that_was_acked_or_the_highest_
             machines.start(who, unclean=bool(distrusted))
         members = {one.broker_id for one in p.unclean} | (distrusted & {*p.isr, *p.elr})
         for one in machines.partition.unclean:
-            if awaits_logs(machines.partition) and machines.state.is_there(machines.partition, one.broker_id):
+            if machines.partition.awaits_log_ends and machines.state.is_online(machines.partition, one.broker_id):
                 machines.report(one.broker_id, 0, ends[one.broker_id])
         now = machines.partition
-        if now.leader == -1 or now.leader_epoch == p.leader_epoch or not machines.state.is_there(now, now.leader):
+        if now.leader == -1 or now.leader_epoch == p.leader_epoch or not machines.state.is_online(now, now.leader):
             continue
         if {*p.isr, *p.elr} - distrusted:
             assert ends[now.leader] >= acked, "it was eligible, and has not all that was acked"

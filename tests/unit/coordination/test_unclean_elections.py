@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.events import WatchStarted
-from rayqueue.coordination.unclean import awaits_logs
+from rayqueue.coordination.controller import SessionOpened
 from rayqueue.protocol.controller import (
     ElectLeadersRequest,
     Reassignment,
@@ -50,11 +49,11 @@ def test_who_is_waited_for_is_not_given_up_by_a_reassignment() -> None:
     machines.broker(3, pool=1)
     first, second, third = machines.partition.replicas
     machines.power_failure()
-    machines.step(WatchStarted("i3.0.0"))
+    machines.step(SessionOpened("i3.0.0"))
     for broker_id in (first, second, third):
         machines.start(broker_id)
     machines.report(first, 0, 70)
-    assert machines.partition.leader == -1 and awaits_logs(machines.partition)
+    assert machines.partition.leader == -1 and machines.partition.awaits_log_ends
 
     def reassign(replicas: list[int] | None) -> str:
         change = Reassignment(machines.partition.topic_id, 0, replicas)
@@ -81,5 +80,5 @@ def test_a_replica_whose_log_has_failed_does_not_lead_by_a_reassignment() -> Non
         change = Reassignment(p.topic_id, 0, target)
         assert machines.call(ReassignPartitionsRequest([change])).results[0].error == error
         assert machines.partition.leader == -1
-    machines.step(WatchStarted(machines.incarnation(second)))
+    machines.step(SessionOpened(machines.incarnation(second)))
     assert machines.partition.leader == second

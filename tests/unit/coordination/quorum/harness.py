@@ -5,20 +5,19 @@ from __future__ import annotations
 from random import Random
 from typing import Any, TypeVar
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.machine import QuorumMachine
-from rayqueue.coordination.quorum.messages import (
-    AppendReply,
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import (
     AppendRequest,
+    AppendResponse,
     Entry,
     Membership,
-    Stored,
+    PersistentState,
     Voter,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
     first_entries,
 )
+from rayqueue.raft.raft import RaftConfig, RaftNode
 
 T = TypeVar("T")
 
@@ -32,10 +31,12 @@ class Solo:
         effects: of the last event. now_ms: its boot clock.
     """
 
-    def __init__(self, voters: tuple[Voter, ...] = (A, B, C), stored: Stored | None = None, **config: int) -> None:
+    def __init__(
+        self, voters: tuple[Voter, ...] = (A, B, C), stored: PersistentState | None = None, **config: int
+    ) -> None:
         self.now_ms = 1_000
-        self.stored = stored or Stored(entries=first_entries(Membership(voters)))
-        self.machine = QuorumMachine(A, self.stored, QuorumConfig(**config), Random(1), self.now_ms)
+        self.stored = stored or PersistentState(entries=first_entries(Membership(voters)))
+        self.machine = RaftNode(A, self.stored, RaftConfig(**config), Random(1), self.now_ms)
         self.effects: list[Any] = []
 
     def step(self, event: Any, durable: bool = True) -> list[Any]:
@@ -48,8 +49,8 @@ class Solo:
 
     def persist(self) -> list[Any]:
         """All writes become durable."""
-        while self.machine.durability.done < self.machine.durability.issued:
-            self.effects += self.machine.step(ev.Persisted(self.machine.durability.issued), self.now_ms)
+        while self.machine.writes.completed < self.machine.writes.issued:
+            self.effects += self.machine.step(ev.Persisted(self.machine.writes.issued), self.now_ms)
             self.machine.validate()
         return self.effects
 
@@ -62,9 +63,9 @@ class Solo:
         """Makes it the active leader of the next epoch, with the votes and acknowledgements of `by` (default B)."""
         self.wait(1_000)
         for peer in by or (B,):
-            self.step(VoteReply(peer, A, self.machine.epoch + 1, True, pre=True))
+            self.step(VoteResponse(peer, A, self.machine.epoch + 1, True, pre=True))
         for peer in by or (B,):
-            self.step(VoteReply(peer, A, self.machine.epoch, True))
+            self.step(VoteResponse(peer, A, self.machine.epoch, True))
         for peer in by or (B,):
             self.ack(peer)
         assert self.machine.is_active
@@ -73,7 +74,7 @@ class Solo:
     def ack(self, peer: Voter, match: int | None = None, round_: int = 0) -> list[Any]:
         """A peer has all, or what is said."""
         end = self.machine.log.end if match is None else match
-        return self.step(AppendReply(peer, A, self.machine.epoch, end, round_))
+        return self.step(AppendResponse(peer, A, self.machine.epoch, end, round_))
 
     def append(self, leader: Voter, epoch: int, prev: tuple[int, int], *entries: Entry, commit: int = 0) -> list[Any]:
         """A leader's append, durable at once."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.messages import (
-    AppendReply,
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import (
     AppendRequest,
+    AppendResponse,
     Entry,
     Membership,
+    PersistentState,
     Snapshot,
-    SnapshotReply,
     SnapshotRequest,
-    Stored,
-    VoteReply,
+    SnapshotResponse,
+    VoteResponse,
     first_entries,
 )
 from tests.unit.coordination.quorum.harness import A, B, C, Solo
@@ -22,45 +22,45 @@ TRIO = Membership((A, B, C))
 
 def follower(*entries: Entry, epoch: int = 2, **config: int) -> Solo:
     """A follower with these entries after the first."""
-    return Solo(stored=Stored(epoch=epoch, entries=[*first_entries(TRIO), *entries]), **config)
+    return Solo(stored=PersistentState(epoch=epoch, entries=[*first_entries(TRIO), *entries]), **config)
 
 
 def test_entries_are_acknowledged_when_durable() -> None:
     node = follower()
     node.step(AppendRequest(B, A, 2, 1, 1, (Entry(2, 2), Entry(3, 2)), 1, 5), durable=False)
-    assert node.got(ev.Append)[0].entries == (Entry(2, 2), Entry(3, 2)) and not node.sent(AppendReply)
+    assert node.got(ev.Append)[0].entries == (Entry(2, 2), Entry(3, 2)) and not node.sent(AppendResponse)
     node.persist()
-    assert node.sent(AppendReply) == [AppendReply(A, B, 2, 3, 5)]
+    assert node.sent(AppendResponse) == [AppendResponse(A, B, 2, 3, 5)]
     node.append(B, 2, (1, 1), Entry(2, 2), Entry(3, 2))
-    assert node.sent(AppendReply) == [AppendReply(A, B, 2, 3, 0)] and not node.got(ev.Append)
+    assert node.sent(AppendResponse) == [AppendResponse(A, B, 2, 3, 0)] and not node.got(ev.Append)
 
 
 def test_a_beat_acknowledges_only_what_is_durable() -> None:
     node = follower()
     node.step(AppendRequest(B, A, 2, 1, 1, (Entry(2, 2),), 1, 0), durable=False)
     node.step(AppendRequest(B, A, 2, 2, 2, (), 1, 0), durable=False)
-    assert [reply.match for reply in node.sent(AppendReply)] == [1]
+    assert [reply.match for reply in node.sent(AppendResponse)] == [1]
 
 
 def test_a_mismatch_is_refused_with_a_hint() -> None:
     node = follower(Entry(2, 2), Entry(3, 4), Entry(4, 4), epoch=5)
     node.append(B, 5, (9, 5))
-    assert node.sent(AppendReply) == [AppendReply(A, B, 5, 0, 0, True, 9, 4, 4)]
+    assert node.sent(AppendResponse) == [AppendResponse(A, B, 5, 0, 0, True, 9, 4, 4)]
     node.append(B, 5, (4, 3))
-    assert node.sent(AppendReply) == [AppendReply(A, B, 5, 0, 0, True, 4, 2, 2)]
+    assert node.sent(AppendResponse) == [AppendResponse(A, B, 5, 0, 0, True, 4, 2, 2)]
 
 
 def test_what_differs_is_cut_and_replaced() -> None:
     node = follower(Entry(2, 2), Entry(3, 2), Entry(4, 2))
     node.append(B, 3, (1, 1), Entry(2, 2), Entry(3, 3))
     assert [e.end for e in node.got(ev.Truncate)] == [2] and node.got(ev.Append)[0].entries == (Entry(3, 3),)
-    assert [reply.match for reply in node.sent(AppendReply)] == [3] and node.machine.log.end == 3
+    assert [reply.match for reply in node.sent(AppendResponse)] == [3] and node.machine.log.end == 3
 
 
 def test_a_short_append_cuts_nothing() -> None:
     node = follower(Entry(2, 2), Entry(3, 2), Entry(4, 2))
     node.append(B, 2, (1, 1), Entry(2, 2))
-    assert node.machine.log.end == 4 and [reply.match for reply in node.sent(AppendReply)] == [2]
+    assert node.machine.log.end == 4 and [reply.match for reply in node.sent(AppendResponse)] == [2]
 
 
 def test_only_what_was_compared_is_committed() -> None:
@@ -68,15 +68,15 @@ def test_only_what_was_compared_is_committed() -> None:
     node.append(B, 3, (2, 2), commit=9)
     assert node.machine.commit == 2 and [e.index for e in node.got(ev.Apply)[0].entries] == [1, 2]
     node.append(B, 3, (1, 1), Entry(2, 2), commit=1)
-    assert node.machine.commit == 2 and [reply.match for reply in node.sent(AppendReply)] == [2]
+    assert node.machine.commit == 2 and [reply.match for reply in node.sent(AppendResponse)] == [2]
     node.append(B, 3, (0, 0), *first_entries(TRIO), Entry(2, 2), Entry(3, 3), commit=3)
     assert node.machine.commit == 3 and node.machine.log.epoch_at(3) == 3
 
 
 def test_foreign_kinds_are_ignored() -> None:
     node = follower()
-    node.step(AppendReply(B, A, 2, 9, 0))
-    node.step(VoteReply(B, A, 2, True))
+    node.step(AppendResponse(B, A, 2, 9, 0))
+    node.step(VoteResponse(B, A, 2, True))
     assert node.effects == []
 
 
@@ -91,18 +91,18 @@ def part(offset: int, data: bytes, index: int = 9, total: int = 6, epoch: int = 
 def test_a_snapshot_replaces_log_and_state() -> None:
     node = follower(Entry(2, 2))
     node.step(part(0, b"abc"))
-    assert node.sent(SnapshotReply) == [SnapshotReply(A, B, 3, 9, 3, 0)]
+    assert node.sent(SnapshotResponse) == [SnapshotResponse(A, B, 3, 9, 3, 0)]
     node.step(part(0, b"abc"))
     node.step(part(4, b"zz"))
-    assert node.sent(SnapshotReply) == [SnapshotReply(A, B, 3, 9, 3, 0)], "neither twice nor with a gap"
+    assert node.sent(SnapshotResponse) == [SnapshotResponse(A, B, 3, 9, 3, 0)], "neither twice nor with a gap"
     node.step(part(3, b"def"), durable=False)
     snapshot = Snapshot(9, 3, Membership((A, B)), b"abcdef")
-    assert node.got(ev.Restore) == [ev.Restore(snapshot)] and not node.sent(AppendReply)
+    assert node.got(ev.Restore) == [ev.Restore(snapshot)] and not node.sent(AppendResponse)
     assert (node.machine.commit, node.machine.log.end, node.machine.log.membership) == (9, 9, snapshot.membership)
     node.persist()
-    assert node.got(ev.InstallSnapshot)[0].snapshot == snapshot and [r.match for r in node.sent(AppendReply)] == [9]
+    assert node.got(ev.InstallSnapshot)[0].snapshot == snapshot and [r.match for r in node.sent(AppendResponse)] == [9]
     node.step(part(0, b"abc"))
-    assert [r.match for r in node.sent(AppendReply)] == [9] and node.machine.incoming is None
+    assert [r.match for r in node.sent(AppendResponse)] == [9] and node.machine.incoming_snapshot is None
 
 
 def test_a_snapshot_of_what_we_have_costs_nothing() -> None:
@@ -110,25 +110,25 @@ def test_a_snapshot_of_what_we_have_costs_nothing() -> None:
     node = follower(Entry(2, 3), Entry(3, 3), epoch=3)
     node.step(part(0, b"abc", index=2))
     assert (node.machine.commit, node.machine.log.end) == (2, 3) and not node.got(ev.InstallSnapshot)
-    assert [r.match for r in node.sent(AppendReply)] == [2]
+    assert [r.match for r in node.sent(AppendResponse)] == [2]
 
 
 def test_a_newer_snapshot_begins_anew_and_a_huge_one_is_not_taken() -> None:
     node = follower(snapshot_bytes_max=10)
     node.step(part(0, b"abc"))
     node.step(part(0, b"xyz", index=12))
-    assert node.sent(SnapshotReply) == [SnapshotReply(A, B, 3, 12, 3, 0)]
+    assert node.sent(SnapshotResponse) == [SnapshotResponse(A, B, 3, 12, 3, 0)]
     node.step(part(0, b"x", index=20, total=11))
     assert node.effects == []
     node.step(part(3, b"1234", index=12))
-    assert node.sent(SnapshotReply) == [SnapshotReply(A, B, 3, 12, 3, 0)], "more than was announced"
+    assert node.sent(SnapshotResponse) == [SnapshotResponse(A, B, 3, 12, 3, 0)], "more than was announced"
 
 
 def test_a_new_epoch_forgets_half_a_snapshot() -> None:
     node = follower()
     node.step(part(0, b"abc"))
     node.ask_vote(C, 4, (9, 9), forced=True)
-    assert node.machine.incoming is None
+    assert node.machine.incoming_snapshot is None
 
 
 def test_half_a_snapshot_is_not_completed_with_the_next_leaders() -> None:
@@ -136,7 +136,7 @@ def test_half_a_snapshot_is_not_completed_with_the_next_leaders() -> None:
     node = follower()
     node.step(part(0, b"abc"))
     node.wait(1_000)
-    node.step(VoteReply(B, A, 4, True, pre=True))
+    node.step(VoteResponse(B, A, 4, True, pre=True))
     assert node.machine.epoch == 4
     node.step(SnapshotRequest(C, A, 4, 9, 3, Membership((A, B)), 0, 6, b"cba", 0))
     node.step(SnapshotRequest(C, A, 4, 9, 3, Membership((A, B)), 3, 6, b"fed", 0))
@@ -145,7 +145,7 @@ def test_half_a_snapshot_is_not_completed_with_the_next_leaders() -> None:
 
 def test_half_installed_is_finished_at_the_start() -> None:
     snapshot = Snapshot(9, 3, TRIO, b"state")
-    node = Solo(stored=Stored(3, None, snapshot, entries=[*first_entries(TRIO), Entry(2, 2)]))
+    node = Solo(stored=PersistentState(3, None, snapshot, entries=[*first_entries(TRIO), Entry(2, 2)]))
     node.step(ev.Tick())
     assert node.effects == [ev.Restore(snapshot), ev.InstallSnapshot(1, snapshot)]
     assert (node.machine.log.end, node.machine.commit) == (9, 9)

@@ -6,18 +6,18 @@ from unittest.mock import ANY
 
 import pytest
 
-from rayqueue.coordination.quorum import events as ev
-from rayqueue.coordination.quorum.messages import (
-    AppendReply,
+from rayqueue.raft import messages as ev
+from rayqueue.raft.messages import (
     AppendRequest,
+    AppendResponse,
     Entry,
     Membership,
+    PersistentState,
     Snapshot,
-    SnapshotReply,
     SnapshotRequest,
-    Stored,
-    TransferRequest,
-    VoteReply,
+    SnapshotResponse,
+    TimeoutNowRequest,
+    VoteResponse,
     first_entries,
 )
 from tests.unit.coordination.quorum.harness import A, B, C, D, Solo
@@ -31,8 +31,8 @@ def test_only_an_active_leader_takes_requests() -> None:
         node.step(event)
         assert node.effects == [ev.Dropped(event.token, ANY)]
     node.wait(1_000)
-    node.step(VoteReply(B, A, 2, True, pre=True))
-    node.step(VoteReply(B, A, 2, True))
+    node.step(VoteResponse(B, A, 2, True, pre=True))
+    node.step(VoteResponse(B, A, 2, True))
     assert node.machine.role.name == "leader"
     node.step(ev.Propose(5, b"x"))
     assert node.effects == [ev.Dropped(5, ANY)]
@@ -59,23 +59,23 @@ def test_proposals_are_bounded(config: dict[str, int], payload: bytes, reason: s
 def test_a_proposal_is_committed_by_a_majority_that_has_it_durably() -> None:
     node = Solo().elect()
     node.step(ev.Propose(7, b"x"), durable=False)
-    node.step(AppendReply(B, A, 2, 3, 0), durable=False)
+    node.step(AppendResponse(B, A, 2, 3, 0), durable=False)
     assert not node.got(ev.Committed), "our own copy is not durable yet"
     node.persist()
     assert node.got(ev.Committed) == [ev.Committed(7, 3)]
     node.step(ev.Propose(8, b"y"), durable=False)
-    node.step(AppendReply(B, A, 2, 4, 0), durable=False)
-    node.step(AppendReply(C, A, 2, 4, 0), durable=False)
+    node.step(AppendResponse(B, A, 2, 4, 0), durable=False)
+    node.step(AppendResponse(C, A, 2, 4, 0), durable=False)
     assert node.got(ev.Committed) == [ev.Committed(8, 4)], "the others are a majority without us"
 
 
 def test_entries_of_earlier_epochs_are_not_committed_by_counting() -> None:
     """Figure 8 of the Raft paper."""
     entries = [*first_entries(TRIO), Entry(2, 2), Entry(3, 2)]
-    node = Solo(stored=Stored(epoch=3, entries=entries))
+    node = Solo(stored=PersistentState(epoch=3, entries=entries))
     node.wait(1_000)
-    node.step(VoteReply(B, A, 4, True, pre=True))
-    node.step(VoteReply(B, A, 4, True))
+    node.step(VoteResponse(B, A, 4, True, pre=True))
+    node.step(VoteResponse(B, A, 4, True))
     node.ack(B, match=3)
     assert node.machine.commit == 0 and not node.got(ev.Apply)
     node.ack(B, match=4)
@@ -93,9 +93,9 @@ def test_the_window_to_a_peer_is_bounded() -> None:
 
 def test_answers_of_strangers_and_foreign_kinds_are_ignored() -> None:
     node = Solo().elect()
-    node.step(AppendReply(D, A, 2, 99, 0))
-    node.step(VoteReply(C, A, 2, True))
-    node.step(SnapshotReply(B, A, 2, 5, 5, 0))
+    node.step(AppendResponse(D, A, 2, 99, 0))
+    node.step(VoteResponse(C, A, 2, True))
+    node.step(SnapshotResponse(B, A, 2, 5, 5, 0))
     assert node.effects == [] and node.machine.commit == 2
 
 
@@ -138,7 +138,7 @@ def test_a_peer_that_lacks_what_it_had_is_fed_again() -> None:
         node.step(ev.Propose(token, b"x"))
     node.ack(B)
     end = node.machine.log.end
-    node.step(AppendReply(B, A, 2, 0, 0, True, end, 1, 1))
+    node.step(AppendResponse(B, A, 2, 0, 0, True, end, 1, 1))
     assert [(r.prev_index, len(r.entries)) for r in node.sent(AppendRequest)] == [(1, end - 1)]
     node.ack(B)
     node.step(ev.Propose(9, b"y"))
@@ -154,7 +154,7 @@ def test_a_removed_leader_leads_until_that_is_committed() -> None:
     node.ack(C)
     assert node.got(ev.Committed) == [ev.Committed(1, 3)]
     assert node.got(ev.StepDown) == [ev.StepDown(2, ANY)]
-    assert [request.to for request in node.sent(TransferRequest)] == [B]
+    assert [request.to for request in node.sent(TimeoutNowRequest)] == [B]
     assert node.machine.next_deadline_ms() is None
 
 
@@ -189,7 +189,7 @@ def test_the_others_commit_without_the_leaders_disk() -> None:
     node = Solo(uncommitted_entries_max=1).elect(B, C)
     node.step(ev.Propose(1, b"x"), durable=False)
     for peer in (B, C):
-        node.step(AppendReply(peer, A, 2, 3, 0), durable=False)
+        node.step(AppendResponse(peer, A, 2, 3, 0), durable=False)
     assert node.machine.commit == 3, "the others commit it"
     node.step(ev.Propose(2, b"y"), durable=False)
     assert node.effects == [ev.Dropped(2, ANY)], "our memory is bounded"
@@ -214,7 +214,7 @@ def test_a_read_round_counts_only_answers_to_it() -> None:
 
 def with_snapshot() -> Solo:
     """A leader whose log begins after index 2."""
-    stored = Stored(3, A, Snapshot(2, 3, TRIO, b"0123456789"), 2, 3, [Entry(3, 3), Entry(4, 3)])
+    stored = PersistentState(3, A, Snapshot(2, 3, TRIO, b"0123456789"), 2, 3, [Entry(3, 3), Entry(4, 3)])
     node = Solo(stored=stored, snapshot_chunk_bytes=4)
     assert node.step(ev.Tick()) == [ev.Restore(stored.snapshot)]
     return node.elect()
@@ -222,11 +222,11 @@ def with_snapshot() -> Solo:
 
 def test_a_peer_without_the_base_gets_the_snapshot_in_parts() -> None:
     node = with_snapshot()
-    node.step(AppendReply(C, A, 4, 0, 0, True, 4, 0, 0))
+    node.step(AppendResponse(C, A, 4, 0, 0, True, 4, 0, 0))
     assert [(r.offset, r.data, r.total) for r in node.sent(SnapshotRequest)] == [(0, b"0123", 10)]
-    node.step(SnapshotReply(C, A, 4, 2, 4, 0))
+    node.step(SnapshotResponse(C, A, 4, 2, 4, 0))
     assert [(r.offset, r.data) for r in node.sent(SnapshotRequest)] == [(4, b"4567")]
-    node.step(SnapshotReply(C, A, 4, 2, 4, 0))
+    node.step(SnapshotResponse(C, A, 4, 2, 4, 0))
     assert node.effects == [], "the answer to a part that came twice"
     node.step(ev.Read(1))
     assert [(r.to, r.prev_index) for r in node.sent(AppendRequest)] == [(B, 5), (C, 2)], "a read sends no part again"
@@ -237,7 +237,7 @@ def test_a_peer_without_the_base_gets_the_snapshot_in_parts() -> None:
     node.ack(B)
     node.wait(200)
     assert [(r.to, r.offset) for r in node.sent(SnapshotRequest)] == [(C, 4)], "a lost part is sent again"
-    node.step(SnapshotReply(C, A, 4, 2, 0, 0))
+    node.step(SnapshotResponse(C, A, 4, 2, 0, 0))
     assert [r.offset for r in node.sent(SnapshotRequest)] == [0], "the peer was restarted in between"
     node.ack(C, match=2)
     assert [[e.index for e in r.entries] for r in node.sent(AppendRequest)] == [[3, 4, 5]]
@@ -249,7 +249,7 @@ def test_a_peer_that_waits_while_the_log_is_compacted_gets_the_snapshot() -> Non
     for token in range(3):
         node.step(ev.Propose(token, b"x"))
         node.ack(B)
-    assert node.got(ev.TakeSnapshot) == [] or node.machine.snapshot_asked
+    assert node.got(ev.TakeSnapshot) == [] or node.machine.snapshot_requested
     node.step(ev.SnapshotTaken(node.machine.commit, b"state"))
     assert node.got(ev.SaveSnapshot) and node.got(ev.Compact)
     node.machine.role.peers[C].next = node.machine.log.base_index

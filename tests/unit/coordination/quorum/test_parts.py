@@ -6,43 +6,40 @@ from unittest.mock import ANY
 
 import pytest
 
-from rayqueue.coordination.quorum import messages as m
-from rayqueue.coordination.quorum.config import QuorumConfig
-from rayqueue.coordination.quorum.durability import Durability
-from rayqueue.coordination.quorum.events import Action, Dropped, ReadReady
-from rayqueue.coordination.quorum.log import QuorumLog
-from rayqueue.coordination.quorum.membership import changed
-from rayqueue.coordination.quorum.progress import Mode, Progress
-from rayqueue.coordination.quorum.reads import Reads
 from rayqueue.errors import ConfigError, ProtocolError
+from rayqueue.raft import messages as m
+from rayqueue.raft.log import RaftLog
+from rayqueue.raft.messages import Action, Dropped, ReadReady
+from rayqueue.raft.raft import Mode, Progress, RaftConfig, ReadQueue, WriteTracker, apply_membership_change
 from tests.unit.coordination.quorum.harness import A, B, C, D
 
 TRIO = m.Membership((A, B, C))
 
 
-def log_of(*epochs: int, payload: bytes = b"") -> QuorumLog:
+def log_of(*epochs: int, payload: bytes = b"") -> RaftLog:
     """A log whose entries have these epochs."""
-    return QuorumLog(m.Stored(entries=[m.Entry(i, e, m.RECORDS, payload) for i, e in enumerate(epochs, 1)]))
+    return RaftLog(m.PersistentState(entries=[m.Entry(i, e, m.RECORDS, payload) for i, e in enumerate(epochs, 1)]))
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"beat_ms": 600}, {"election_timeout_ms_min": 1_000}, {"inflight_max": 0}, {"kept_entries": -1}]
+    "wrong",
+    [{"heartbeat_interval_ms": 600}, {"election_timeout_ms_min": 1_000}, {"inflight_max": 0}, {"kept_entries": -1}],
 )
 def test_wrong_settings_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(ConfigError):
-        QuorumConfig(**wrong)
+        RaftConfig(**wrong)
 
 
 @pytest.mark.parametrize(
     "message",
     [
         m.VoteRequest(A, B, 3, 7, 2, pre=True),
-        m.VoteReply(A, B, 3, True),
-        m.AppendRequest(A, B, 3, 7, 2, (m.Entry(8, 3, m.RECORDS, b"x"), m.Entry(9, 3, m.FENCE)), 7, 1),
-        m.AppendReply(A, B, 3, 0, 1, True, 7, 5, 2),
+        m.VoteResponse(A, B, 3, True),
+        m.AppendRequest(A, B, 3, 7, 2, (m.Entry(8, 3, m.RECORDS, b"x"), m.Entry(9, 3, m.LEADER_CHANGE)), 7, 1),
+        m.AppendResponse(A, B, 3, 0, 1, True, 7, 5, 2),
         m.SnapshotRequest(A, B, 3, 7, 2, TRIO, 0, 3, b"abc", 0),
-        m.SnapshotReply(A, B, 3, 7, 3, 0),
-        m.TransferRequest(A, B, 3),
+        m.SnapshotResponse(A, B, 3, 7, 3, 0),
+        m.TimeoutNowRequest(A, B, 3),
     ],
     ids=lambda message: type(message).__name__,
 )
@@ -102,27 +99,27 @@ def test_log_goes_back_by_whole_epochs(index: int, epoch: int, found: tuple[int,
 
 def test_a_log_is_covered_by_one_that_is_as_good() -> None:
     log = log_of(1, 2, 2)
-    assert log.is_covered_by(3, 2) and log.is_covered_by(1, 3)
-    assert not log.is_covered_by(2, 2) and not log.is_covered_by(9, 1)
+    assert log.is_up_to_date(3, 2) and log.is_up_to_date(1, 3)
+    assert not log.is_up_to_date(2, 2) and not log.is_up_to_date(9, 1)
 
 
 def test_truncation_takes_memberships_back() -> None:
-    log = QuorumLog(m.Stored(entries=m.first_entries(m.Membership((A,)))))
+    log = RaftLog(m.PersistentState(entries=m.first_entries(m.Membership((A,)))))
     log.append([m.Entry(2, 1, m.MEMBERSHIP, m.encode(TRIO)), m.Entry(3, 1, m.RECORDS, b"xyz")])
-    assert (log.membership, log.membership_index, log.memberships_above(1)) == (TRIO, 2, 1)
+    assert (log.membership, log.membership_index, log.memberships_after(1)) == (TRIO, 2, 1)
     assert log.membership_at(1) == m.Membership((A,))
-    assert log.may_lead(B, 1) and not log.may_lead(D, 1)
+    assert log.can_campaign(B, 1) and not log.can_campaign(D, 1)
     log.truncate(1)
     assert (log.membership, log.end, log.last_epoch) == (m.Membership((A,)), 1, 1)
-    assert not log.may_lead(B, 1)
+    assert not log.can_campaign(B, 1)
     log.validate()
 
 
 def test_a_log_that_does_not_go_on_from_its_snapshot_is_dropped() -> None:
     snapshot = m.Snapshot(3, 2, TRIO, b"state")
-    stale = QuorumLog(m.Stored(snapshot=snapshot, entries=[m.Entry(i, 1) for i in range(1, 6)]))
+    stale = RaftLog(m.PersistentState(snapshot=snapshot, entries=[m.Entry(i, 1) for i in range(1, 6)]))
     assert stale.is_stale and (stale.base_index, stale.base_epoch, stale.end) == (3, 2, 3)
-    sound = QuorumLog(m.Stored(snapshot=snapshot, base_index=3, base_epoch=2, entries=[m.Entry(4, 2)]))
+    sound = RaftLog(m.PersistentState(snapshot=snapshot, base_index=3, base_epoch=2, entries=[m.Entry(4, 2)]))
     assert not sound.is_stale and sound.end == 4 and sound.membership == TRIO
     stale.validate()
     sound.validate()
@@ -133,7 +130,7 @@ def test_a_log_that_does_not_go_on_from_its_snapshot_is_dropped() -> None:
 
 def test_durable_end_survives_cut_and_rewrite() -> None:
     """Written, cut, and written again at the same index: the first write does not vouch for the second."""
-    durability = Durability(5, promises_max=8)
+    durability = WriteTracker(5, deferred_messages_max=8)
     first = durability.write()
     durability.grows(first, 7)
     durability.cut(6)
@@ -148,12 +145,12 @@ def test_durable_end_survives_cut_and_rewrite() -> None:
 
 
 def test_promises_wait_and_are_bounded() -> None:
-    durability = Durability(0, promises_max=2)
+    durability = WriteTracker(0, deferred_messages_max=2)
     durability.write()
     for epoch in (1, 2, 3):
-        durability.promise(m.TransferRequest(A, B, epoch))
+        durability.promise(m.TimeoutNowRequest(A, B, epoch))
     durability.write()
-    durability.promise(m.TransferRequest(A, B, 4))
+    durability.promise(m.TimeoutNowRequest(A, B, 4))
     assert [message.epoch for message in durability.persisted(1)] == [3]
     assert [message.epoch for message in durability.persisted(2)] == [4]
 
@@ -178,16 +175,16 @@ def test_promises_wait_and_are_bounded() -> None:
     ],
 )
 def test_changes(now: m.Membership, action: Action, voter: m.Voter, after: m.Membership | str) -> None:
-    result = changed(now, action, voter, QuorumConfig(voters_max=3, learners_max=2))
+    result = apply_membership_change(now, action, voter, RaftConfig(voters_max=3, learners_max=2))
     assert (after in result) if isinstance(after, str) and isinstance(result, str) else result == after
 
 
 # --- progress, reads --------------------------------------------------------------------------------------------------
 
 
-def reject(prev: int) -> m.AppendReply:
+def reject(prev: int) -> m.AppendResponse:
     """A rejection of what followed `prev`."""
-    return m.AppendReply(B, A, 3, 0, 0, True, prev, 2, 1)
+    return m.AppendResponse(B, A, 3, 0, 0, True, prev, 2, 1)
 
 
 def test_old_rejections_say_nothing_new() -> None:
@@ -209,7 +206,7 @@ def test_old_rejections_say_nothing_new() -> None:
 
 
 def test_reads_share_rounds_and_are_bounded() -> None:
-    reads = Reads(reads_max=2)
+    reads = ReadQueue(reads_max=2)
     assert not reads.begin(5)
     assert reads.add(1) is None and reads.begin(5) and reads.round == 1
     assert reads.add(2) is None and not reads.begin(6)
