@@ -41,6 +41,7 @@ def test_every_event_is_sent_and_every_effect_performed(events: ModuleType) -> N
     sent, named = names()
     # Messages between the copies of the metadata log come from the wire.
     told = {kind.__name__ for kind in get_args(events.Event) if kind.__module__ == events.__name__}
+    told -= {kind.__name__ for kind in get_args(of_quorum.AnyMessage)}
     done = {kind.__name__ for kind in get_args(events.Effect)}
     assert told and done
     assert sorted(told - sent) == [], "nobody says so"

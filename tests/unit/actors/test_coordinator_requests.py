@@ -118,4 +118,4 @@ def test_the_end_of_a_log_is_told_until_it_is_taken_also_while_this_process_coun
     coordinator.wait_for(3)
     proposals.stop()
     assert coordinator.asked == ["report_log_ends"] * 3 and coordinator.answers == []
-    assert coordinator.requests[-1].logs[0].has_hole
+    assert coordinator.requests[-1].logs[0].log_end

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import threading
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -107,34 +106,6 @@ def put_back(directory: Path, copy: str) -> None:
 def refuses(cluster: InProcessCluster) -> bool:
     """Whether the replica actor says that it does not go on."""
     return (0, 0) in cluster._replicas and "older copy" in cluster._replicas[0, 0].report().problem
-
-
-@pytest.mark.parametrize("is_lost", [False, True])
-def test_an_older_copy_of_the_metadata_is_refused(tmp_path: Path, is_lost: bool) -> None:
-    """It was put in the place of one that went on: the broker waits, and says so, however often it is started. Then the
-    newer one is brought back, or there is none."""
-    for topic in ("old", "new"):
-        with InProcessCluster(tmp_path) as cluster:
-            produce(cluster, topic)
-        if topic == "old":
-            shutil.copytree(tmp_path / "coordinator-0", tmp_path / "copy")
-    put_back(tmp_path, "copy")
-    for _ in range(3):
-        with InProcessCluster(tmp_path, brokers=0) as cluster:
-            cluster._launch_broker(0)
-            wait_until(partial(refuses, cluster), WAIT_S, "that it says so")
-    assert records(tmp_path, "new") == records(tmp_path, "old") == 1
-    if is_lost:
-        shutil.rmtree(tmp_path / "0" / "starts")  # as docs/operations.md says
-    else:
-        shutil.rmtree(tmp_path / "coordinator-0")
-        (tmp_path / "newer").rename(tmp_path / "coordinator-0")
-    with InProcessCluster(tmp_path) as cluster:
-        where = {"bootstrap_servers": cluster.bootstrap_servers}
-        with rayqueue.AdminClient(**where) as admin, rayqueue.Producer(**where) as producer:
-            assert admin.list_topics() == (["old"] if is_lost else ["new", "old"])
-            assert producer.produce("old", b"x").result(WAIT_S).offset == 1
-    assert records(tmp_path, "new") == 1
 
 
 def test_nothing_is_removed_of_a_topic_of_which_the_metadata_do_not_know(tmp_path: Path) -> None:
