@@ -26,7 +26,7 @@ def test_partitions_move_also_when_the_replica_actor_has_registered_before_its_b
                 producer.produce("t", b"before", partition=number).result(WAIT_S)
     smaller, broker = InProcessCluster(tmp_path, replicas=1), inprocess.Broker
 
-    def late(options: Any, start_replica: Any, start_groups: Any) -> Any:
+    def late(options: Any, start_replica: Any, start_groups: Any, **keywords) -> Any:
         start_replica(0)
         replica = smaller._replicas[0, 0]
         wait_until(

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue.actors.processes import directory_files
-from rayqueue.actors.processes.directory_files import read_json, write_json
+from rayqueue.actors import data_files
+from rayqueue.actors.data_files import read_json, write_json
 from rayqueue.actors.replication import start_mark
 from rayqueue.actors.replication.start_mark import BOOT_ID, PROCESSES_MAX, Mark, StartMark
 from rayqueue.errors import RayQueueError, StorageError
@@ -219,7 +219,7 @@ def test_a_start_that_cannot_be_noted_makes_all_unclean_that_would_go_by_older_o
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        seen_by(patch, directory_files, "os", write=full)
+        seen_by(patch, data_files, "os", write=full)
         assert machine.process(0, 2).begin("i") is False
     assert run(machine, 2) == [True, True]
 
@@ -233,7 +233,7 @@ def test_a_log_and_its_mark_may_fail_together(machine: Machine, monkeypatch: pyt
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patch:
-        seen_by(patch, directory_files, "os", write=broken)
+        seen_by(patch, data_files, "os", write=broken)
         process.failed()
     process.failed()
     process.end()
@@ -257,7 +257,7 @@ def test_on_a_full_disk_the_process_starts_and_the_next_start_counts_as_unclean(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        seen_by(patch, directory_files, "os", write=full)
+        seen_by(patch, data_files, "os", write=full)
         assert machine.process().begin("on a full disk") is False, "what is known of the one before is known"
     following = machine.process()
     assert following.begin("i") is True
