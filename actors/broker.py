@@ -1,82 +1,64 @@
-"""The broker: owns a directory, sees that the processes beside it run (its replica actors, and, once there are consumer
-groups, its group coordinator), answers metadata requests, hands out producer ids.
+"""The `Broker` actor: the address that clients bootstrap from, and the supervisor of its node's other processes.
 
-It knows the cluster by following the metadata log, so it answers clients also while the coordinator is away.
+A broker answers metadata requests from its own copy of the metadata, so clients keep working while no coordinator is
+active. Records never pass through it. They go to its replica actors.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import os
-import threading
-import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from rayqueue.actors.driver import die
-from rayqueue.actors.groups.finding import find_group_coordinator
-from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, typed
-from rayqueue.actors.metadata.registration import Registration
-from rayqueue.actors.metadata.service import answer_metadata
-from rayqueue.actors.options import BrokerOptions, ProcessReport
-from rayqueue.actors.processes.alive import AliveServer
-from rayqueue.actors.processes.directory_files import BrokerIdentity, read_json, write_json
-from rayqueue.actors.processes.directory_lock import DirectoryLock, groups_lock, replica_lock
-from rayqueue.actors.processes.hang_watch import COORDINATOR_STOPPED_AFTER, HangWatch
-from rayqueue.actors.processes.ports import bind_server
-from rayqueue.actors.processes.process import prepare_process
-from rayqueue.actors.processes.process_watch import ProcessWatch
-from rayqueue.actors.processes.progress import Progress
-from rayqueue.actors.producer_ids import ProducerIds
+import msgspec
+
+from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.data_files import read_json, write_json
+from rayqueue.actors.options import BrokerOptions
+from rayqueue.actors.supervisor import Supervised
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.metadata import (
-    ClusterState,
-    GroupActorRecord,
-    Record,
-    ReplicaActorRecord,
-    TopicRecord,
-    describe_cluster,
-)
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
+from rayqueue.coordination.metadata import ClusterState, Record, describe_cluster
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, GroupCoordinatorNotAvailable, TopicAlreadyExists
+from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import (
-    ControlledShutdownRequest,
-    ControlledShutdownResponse,
-    CreateTopicsRequest,
-    MetadataRequest,
-    MetadataResponse,
-    RegisterBroker,
-    TopicsResponse,
-)
-from rayqueue.protocol.groups import FindGroupCoordinator, GroupCoordinatorAddress
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinator, GroupCoordinatorAddress
+from rayqueue.protocol.murmur2 import partition_of
 
 log = logging.getLogger(__name__)
 
 COORDINATOR_TIMEOUT_S = 10.0
-# How often it looks, while it waits for the metadata log, whether it is to stop.
-WAIT_S = 1.0
-# Longest wait of a metadata request for an index that has not come yet.
+# The maximum wait for a metadata index that a client or the coordinator has already seen.
 METADATA_WAIT_S = 2.0
-# How often it looks whether its replica actors could be started.
-LOOK_S = 0.5
-# A broker that leaves waits so long for others to be in sync with what nobody else could lead.
-LEAVE_TIMEOUT_S = 30.0
-LEAVE_RETRY_S = 0.25
+AUTO_CREATE_TIMEOUT_MS = 10_000
+CREATE_GROUPS_TOPIC_TIMEOUT_MS = 5_000
+# The maximum wait for a newer group coordinator than the one that has rejected the client.
+GROUP_COORDINATOR_WAIT_S = 0.2
+CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
+CONTROLLED_SHUTDOWN_RETRY_S = 0.25
+STANDBY_RETRY_S = 1.0
 
 
-class Broker:
-    """A broker's process. A plain class: Ray is applied in `actors.deployment.handles`.
+class BrokerIdentity(msgspec.Struct):
+    """The content of a broker's `identity.json`, which never changes."""
 
-    The constructor returns at once and raises nothing that may pass; `report` says how far it has come.
+    cluster_id: str
+    broker_id: int
+    directory_id: str
+
+
+class Broker(BrokerActor):
+    """The process that represents a broker. The keyword arguments are those of `Actor`.
 
     Args:
-        options: see there.
-        start_replica: starts the replica actor of a slot unless it runs already; must not wait for it to be up. It is
-            called again when the actor does not answer. From `pool_size` on: one that stands by.
-        start_groups: the same for its group coordinator.
-        on_failure: called when this process must not go on.
+        options: The broker's options.
+        start_replica: Starts the replica actor with a number unless it exists, without waiting for it. The numbers
+            from `pool_size` on are standbys.
+        start_groups: Starts the group coordinator in the same way.
     """
 
     def __init__(
@@ -84,255 +66,222 @@ class Broker:
         options: BrokerOptions,
         start_replica: Callable[[int], None],
         start_groups: Callable[[], None],
-        on_failure: Callable[[BaseException], None] = die,
+        **keywords: Any,
     ) -> None:
-        prepare_process(options.logging)
-        self.options = options
-        self._on_failure = on_failure
-        self._registration = Registration(
-            options,
-            lambda state: state.brokers.get(options.broker_id),
-            self._on_metadata,
-            on_failure,
-            keep_addresses=True,
-        )
-        self._follower = self._registration.follower
-        self.incarnation = self._registration.incarnation
-        self.progress = Progress("broker", options, self.incarnation)
-        self._directory = Path(options.directory)
-        self._lock = DirectoryLock(self._directory / "lock")
-        self._stopping = threading.Event()
+        super().__init__("broker", options, **keywords)
         self._start_replica = start_replica
         self._start_groups = start_groups
-        self._watches = [
-            ProcessWatch(
-                f"replica actor {slot}",
-                partial(self._registered, slot),
-                partial(start_replica, slot),
-                replica_lock(self._directory, slot),
-                options.token,
-            )
-            for slot in range(options.pool_size)
-        ]
-        self._groups_watch = ProcessWatch(
-            "group coordinator",
-            self._groups_registered,
-            self._start_wanted_groups,
-            groups_lock(self._directory),
-            options.token,
+        self._needs_group_coordinator = False
+        self._producer_ids = range(0)
+        self.server.register(rpc.METADATA, self._handle_metadata)
+        self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
+        self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
+        self.start()
+
+    # Starting and stopping
+
+    async def run(self) -> None:
+        options = self.options
+        await self.acquire_lock([options.broker_lock])
+        identity = await self.retry(lambda: self.run_blocking(self._load_identity))
+        await self.listen("broker", options.port)
+        request = rpc.RegisterBroker(
+            options.broker_id,
+            identity.directory_id,
+            self.incarnation,
+            options.advertised_host,
+            self.port,
+            options.node_id,
+            options.pool_size,
         )
-        self._watches.append(self._groups_watch)
-        data_dir = Path(options.data_dir)
-        self._coordinator_watch = HangWatch(lambda: data_dir.glob("coordinator-*/lock"), COORDINATOR_STOPPED_AFTER)
-        self._alive: AliveServer | None = None
-        self._current = threading.Event()  # our image of the cluster is at least as new as our registration
-        self._server: DataServer | None = None
-        self._producer_ids = ProducerIds(self._registration.coordinator, options.broker_id)
-        self._looker = threading.Thread(target=self._look, name="broker", daemon=True)
-        self._registration.start(self.progress, self._listen_somewhere, self._serve)
+        await self.register(rpc.REGISTER_BROKER, request)
+        # With a block in reserve, new producers can start while no coordinator is active.
+        await self.retry(self._allocate_producer_ids)
+        log.info("Broker %d is listening on port %d", options.broker_id, self.port)
+        self.set_running()
+        self.start_supervisor()
+        await self._start_standbys()
 
-    def __repr__(self) -> str:
-        return f"Broker({self.options.broker_id}, {self.progress.state})"
-
-    # --- start and stop ----------------------------------------------------------------------------------------------
-
-    @property
-    def ready(self) -> threading.Event:
-        """Set while it serves: registered, and its image holds the registration."""
-        return self.progress.ready
-
-    @property
-    def port(self) -> int:
-        """Where it listens; 0 before it does."""
-        return self._server.port if self._server else 0
-
-    def _listen_somewhere(self) -> int | None:
-        """Lock, identity, port; each is taken once, so it can be called again after an error. None: it was stopped."""
-        if not self._lock.acquire(self._stopping, self.progress.waiting):
-            return None
-        if self._alive is None:
-            # The check takes the lock that metadata requests take: a broker whose image stays locked does not serve.
-            self._alive = AliveServer(self._lock.path, lambda: self._follower.read(lambda *_: None))
-        self._identity()  # whose directory it is, before anybody hears of us
-        self._server = bind_server(
-            self._directory,
-            "broker",
-            self.options.listen_host,
-            self._listen,
-            self._stopping,
-            self.options.port,
-            self.progress.waiting,
-        )
-        return self._server.port
-
-    def _serve(self, port: int) -> None:
-        """Registers, and does what can be done only then."""
-        registered_at = self._register(port)
-        self._registration.follow()
-        # The registration is on the disk of the coordinator, so its log will come; only then do we know ourselves.
-        while not self._follower.wait_for(registered_at, WAIT_S):
-            if self._stopping.is_set():
-                return
-        self._producer_ids.have_some()  # now: new producers want one also while no coordinator is active
-        self._current.set()
-        log.info("broker %d serves on port %d", self.options.broker_id, self.port)
-        self.progress.running()
-        for watch in self._watches:
-            watch.start()
-        self._coordinator_watch.start()
-        self._looker.start()
-
-    def _look(self) -> None:
-        """What the watches over the processes say, until `stop`."""
-        standing_by = False
-        while not self._stopping.wait(LOOK_S):
-            problem = next((watch.problem for watch in self._watches if watch.problem is not None), None)
-            if problem is not None:
-                self.progress.failed(problem)
-            elif not self.ready.is_set():
-                self.progress.running()
-            if not standing_by and all(self._registered(slot) for slot in range(self.options.pool_size)):
-                standing_by = self._start_standbys()  # not before: the start of those would take longer
-
-    def _identity(self) -> BrokerIdentity:
-        """Reads who this directory belongs to; an empty one becomes ours.
+    def _load_identity(self) -> BrokerIdentity:
+        """Reads the directory's identity, or creates one for a new directory.
 
         Raises:
-            ClusterMismatch: it belongs to another cluster or broker. StorageError.
+            ClusterMismatch: The directory belongs to another cluster or broker.
         """
         options = self.options
-        path = self._directory / "identity.json"
+        path = options.directory / "identity.json"
         identity = read_json(path, BrokerIdentity)
         if identity is None:
             identity = BrokerIdentity(options.cluster_id, options.broker_id, uuid.uuid4().hex)
             write_json(path, identity)
         if (identity.cluster_id, identity.broker_id) != (options.cluster_id, options.broker_id):
             raise ClusterMismatch(
-                f"{self._directory} belongs to broker {identity.broker_id} of cluster {identity.cluster_id}, not to "
-                f"broker {options.broker_id} of cluster {options.cluster_id}: use another data_dir"
+                f"{options.directory} belongs to broker {identity.broker_id} of cluster {identity.cluster_id}, not to "
+                f"broker {options.broker_id} of cluster {options.cluster_id}. Use another data directory."
             )
         return identity
 
-    def _listen(self, port: int) -> DataServer:
-        options = self.options
-        me = Identity(PROTOCOL_VERSION, options.cluster_id, "broker", options.broker_id, self.incarnation, os.getpid())
-        return DataServer(
-            options.listen_host,
-            port,
-            token=options.token,
-            identity=me,
-            actions={
-                "metadata": typed(MetadataRequest, self._metadata),
-                "find_group_coordinator": typed(FindGroupCoordinator, self._find_group_coordinator),
-                "init_producer_id": typed(Empty, lambda _: self._producer_ids.next()),
-            },
-            max_message_bytes=options.config.socket_request_max_bytes,
-        )
-
-    def _register(self, port: int) -> int:
-        options, identity = self.options, self._identity()
-        request = RegisterBroker(
-            identity.broker_id,
-            identity.directory_id,
-            self.incarnation,
-            options.advertised_host,
-            port,
-            options.node_id,
-            options.pool_size,
-        )
-        return self._registration.send("register_broker", request)
-
-    def leave(self, timeout_s: float = LEAVE_TIMEOUT_S) -> int:
-        """Has others lead what the replica actors here lead, before all of them are stopped: then nobody notices.
+    def controlled_shutdown(self, timeout_s: float = CONTROLLED_SHUTDOWN_TIMEOUT_S) -> int:
+        """Moves the leadership of this broker's partitions to other replicas. Call it from another thread.
 
         Returns:
-            How many partitions are still led here, as no other replica is in sync: like those that nobody else holds,
-            they have no leader until this broker is back.
+            The number of partitions that this broker still leads, because no other replica caught up in time.
 
         Raises:
-            RayQueueError: the coordinator does not answer, or this process has a successor.
+            RayQueueError: The coordinator did not respond, or this process has been replaced.
         """
-        deadline = time.monotonic() + timeout_s
-        request = ControlledShutdownRequest(self.options.broker_id, self.incarnation)
-        while True:
-            answer = self._registration.coordinator.call(
-                "controlled_shutdown", request, ControlledShutdownResponse, COORDINATOR_TIMEOUT_S + WAIT_S
-            )
-            if not answer.remaining or time.monotonic() + LEAVE_RETRY_S > deadline:
-                return answer.remaining
-            self._stopping.wait(LEAVE_RETRY_S)
 
-    def stop(self) -> None:
-        """Stops serving, and lets go of the directory and the port. The processes beside it go on."""
-        self._stopping.set()
-        self._registration.end_requests()
-        if self._looker.is_alive():
-            self._looker.join(COORDINATOR_TIMEOUT_S)
-        self._coordinator_watch.stop()
-        for watch in self._watches:
-            watch.stop()
-        for watch in self._watches:
-            watch.join(COORDINATOR_TIMEOUT_S)
-        self._coordinator_watch.join(COORDINATOR_TIMEOUT_S)
-        self._registration.end()
-        if self._server is not None:
-            self._server.shutdown()
-        if self._alive is not None:
-            self._alive.close()
-        self._lock.release()
+        async def move_leaders() -> int:
+            deadline = self.loop.time() + timeout_s
+            request = rpc.ControlledShutdownRequest(self.options.broker_id, self.incarnation)
+            while True:
+                response = await self.coordinator.call(rpc.CONTROLLED_SHUTDOWN, request, COORDINATOR_TIMEOUT_S + 1)
+                if not response.remaining or self.loop.time() + CONTROLLED_SHUTDOWN_RETRY_S > deadline:
+                    return response.remaining
+                await asyncio.sleep(CONTROLLED_SHUTDOWN_RETRY_S)
 
-    def report(self) -> ProcessReport:
-        """What this process is and how it does; never waits."""
-        return self.progress.report(self.port)
+        return self.call_coroutine(move_leaders, timeout_s + 2 * COORDINATOR_TIMEOUT_S)
 
-    def _registered(self, slot: int) -> ReplicaActorRecord | None:
-        """What the metadata log says of a replica actor of ours."""
-        key = self.options.broker_id, slot
-        return self._follower.read(lambda state, index, epoch: state.replica_actors.get(key))
+    # The other processes of the node
 
-    def _groups_registered(self) -> GroupActorRecord | None:
-        """What the metadata log says of our group coordinator."""
-        return self._follower.read(lambda state, index, epoch: state.group_actors.get(self.options.broker_id))
+    def registered_incarnation(self, state: ClusterState) -> str | None:
+        record = state.brokers.get(self.options.broker_id)
+        return record.incarnation if record else None
 
-    def _start_wanted_groups(self) -> None:
-        """Starts the group coordinator, if there is anything for it to do: a cluster without groups has none."""
-        if self._follower.read(lambda state, index, epoch: self.options.broker_id in state.group_brokers()):
-            self._start_groups()
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        # A cluster that has never had a consumer group runs no group coordinators.
+        if not self._needs_group_coordinator and self.options.broker_id in state.group_brokers():
+            self._needs_group_coordinator = True
+            # The first consumer is waiting, so the start does not wait for the supervisor's next check.
+            self.spawn(self._try_start("the group coordinator", self._start_groups))
 
-    def _start_standbys(self) -> bool:
-        """Starts the processes that stand by; once is enough, Ray restarts them. Whether that went well."""
+    def supervised_processes(self) -> list[Supervised]:
         options = self.options
+        slots = range(options.pool_size)
+        processes = [Supervised(options.replica_lock(slot), partial(self._start_replica, slot)) for slot in slots]
+        if self._needs_group_coordinator:
+            processes.append(Supervised(options.groups_lock, self._start_groups))
         try:
-            for place in range(options.pool_size, options.pool_size + options.standbys):
-                self._start_replica(place)
-        except Exception:  # of any kind: nothing depends on it, and it is tried again
-            log.exception("no process stands by")
+            processes += [Supervised(lock) for lock in Path(options.data_dir).glob("coordinator-*/lock")]
+        except OSError as error:
+            log.warning("Failed to list the coordinators in %s: %s", options.data_dir, error)
+        return processes
+
+    async def _start_standbys(self) -> None:
+        """Starts the standbys after the replica actors have registered, so that they do not compete for the CPU."""
+        options = self.options
+        slots = {(options.broker_id, slot) for slot in range(options.pool_size)}
+        for number in range(options.pool_size, options.pool_size + options.standbys):
+            while not slots <= self.metadata.state.replica_actors.keys():
+                await self.metadata.wait_for(self.metadata.index + 1, METADATA_WAIT_S)
+            while not await self._try_start("a standby replica actor", partial(self._start_replica, number)):
+                await asyncio.sleep(STANDBY_RETRY_S)
+
+    async def _try_start(self, description: str, start: Callable[[], None]) -> bool:
+        try:
+            await self.run_blocking(start)
+        except Exception:  # Ray raises many types, and every start is retried.
+            log.exception("Failed to start %s", description)
             return False
         return True
 
-    # --- actions (gRPC's threads) ------------------------------------------------------------------------------------
+    # Requests
 
-    def _on_metadata(self, state: ClusterState, records: list[Record], is_registered: bool) -> None:
-        """On the follower's thread. The image is all that a broker needs."""
-        if any(isinstance(record, TopicRecord) and record.name == GROUPS_TOPIC for record in records):
-            self._groups_watch.look()
+    def _check_registered(self) -> None:
+        """Rejects requests while the metadata is incomplete, because existing topics would appear to be missing."""
+        if not self.registered:
+            raise BrokerNotAvailable(f"Broker {self.options.broker_id} is starting. Retry later.")
 
-    def _metadata(self, request: MetadataRequest) -> MetadataResponse:
-        return answer_metadata(request, self.options.config, self._read, self._create)
+    async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+        self._check_registered()
+        return await describe_or_create(request, self.options.config, self._describe, self._create_topics)
 
-    def _read(self, request: MetadataRequest) -> MetadataResponse:
-        if not self._current.is_set():
-            # An image that is still being read would say of topics that they do not exist.
-            raise BrokerNotAvailable(f"broker {self.options.broker_id} is starting: try again")
-        self._follower.wait_for(request.min_index, METADATA_WAIT_S)
-        address = self._registration.addresses.active or self.options.coordinators[0]
-        return self._follower.read(lambda state, index, epoch: describe_cluster(state, request, index, address, epoch))
+    async def _describe(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+        await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)
+        address = self.coordinator.active_address or self.options.coordinators[0]
+        return describe_cluster(self.metadata.state, request, self.metadata.index, address, self.coordinator.epoch)
 
-    def _create(self, request: CreateTopicsRequest) -> TopicsResponse:
+    async def _create_topics(self, request: rpc.CreateTopicsRequest) -> rpc.TopicsResponse:
         timeout_s = request.timeout_ms / 1000 + COORDINATOR_TIMEOUT_S
-        return self._registration.coordinator.call("create_topics", request, TopicsResponse, timeout_s)
+        return await self.coordinator.call(rpc.CREATE_TOPICS, request, timeout_s)
 
-    def _find_group_coordinator(self, request: FindGroupCoordinator) -> GroupCoordinatorAddress:
-        if not self._current.is_set():
-            raise BrokerNotAvailable(f"broker {self.options.broker_id} is starting: try again")
-        return find_group_coordinator(request, self._follower, self._registration.coordinator)
+    async def _handle_init_producer_id(self, _: Empty) -> rpc.InitProducerIdResponse:
+        self._check_registered()
+        if not self._producer_ids:
+            await self._allocate_producer_ids()
+        producer_id, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
+        return rpc.InitProducerIdResponse(producer_id, 0)
+
+    async def _allocate_producer_ids(self) -> None:
+        """Fetches a block of unique producer ids. Concurrent calls each fetch a block, which only wastes ids."""
+        request = rpc.AllocateProducerIds(self.options.broker_id)
+        block = await self.coordinator.call(rpc.ALLOCATE_PRODUCER_IDS, request, COORDINATOR_TIMEOUT_S)
+        self._producer_ids = range(block.first, block.first + block.count)
+
+    async def _handle_find_group_coordinator(self, request: FindGroupCoordinator) -> GroupCoordinatorAddress:
+        self._check_registered()
+        if GROUPS_TOPIC not in self.metadata.state.topics:
+            await self._create_groups_topic()
+        try:
+            address = find_group_coordinator(self.metadata.state, request)
+            if address.leader_epoch > request.known:
+                return address
+        except GroupCoordinatorNotAvailable as error:
+            log.debug("Waiting for a group coordinator: %s", error)
+        # A failover is probably in progress. Waiting for it here is faster than the client's backoff.
+        await self.metadata.wait_for(self.metadata.index + 1, GROUP_COORDINATOR_WAIT_S)
+        return find_group_coordinator(self.metadata.state, request)
+
+    async def _create_groups_topic(self) -> None:
+        request = rpc.CreateGroupsTopic(CREATE_GROUPS_TOPIC_TIMEOUT_MS)
+        response = await self.coordinator.call(rpc.CREATE_GROUPS_TOPIC, request, request.timeout_ms / 1000 + 1)
+        for result in response.results:
+            if result.error:
+                raise GroupCoordinatorNotAvailable(f"Failed to create the topic {result.name!r}: {result.message}")
+        await self.metadata.wait_for(response.index, METADATA_WAIT_S)
+
+
+def find_group_coordinator(state: ClusterState, request: FindGroupCoordinator) -> GroupCoordinatorAddress:
+    """Returns the group coordinator of the broker that leads the group's partition of the offsets topic.
+
+    Raises:
+        GroupCoordinatorNotAvailable: No process serves the group at the moment.
+    """
+    topic = state.topics.get(GROUPS_TOPIC)
+    if topic is None:
+        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} is being created. Retry later.")
+    count = len(topic.partitions)
+    number = partition_of(request.group_id.encode(), count) if request.shard < 0 else request.shard
+    if number >= count:
+        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} has no partition {number}.")
+    partition = topic.partitions[number]
+    if state.leader_actor(partition) is None:
+        raise GroupCoordinatorNotAvailable(f"{GROUPS_TOPIC}-{number} has no leader. See 'rayqueue status'.")
+    actor = state.group_actors.get(partition.leader)
+    if actor is None:
+        raise GroupCoordinatorNotAvailable(f"The group coordinator of broker {partition.leader} is starting.")
+    return GroupCoordinatorAddress(
+        number, partition.leader, actor.host, actor.port, actor.incarnation, partition.leader_epoch
+    )
+
+
+async def describe_or_create(
+    request: rpc.MetadataRequest,
+    config: BrokerConfig,
+    describe: Callable[[rpc.MetadataRequest], Awaitable[rpc.MetadataResponse]],
+    create: Callable[[rpc.CreateTopicsRequest], Awaitable[rpc.TopicsResponse]],
+) -> rpc.MetadataResponse:
+    """Answers a metadata request. Missing topics are created first if both the client and the cluster allow that."""
+    response = await describe(request)
+    if not (request.auto_create and request.topics and config.auto_create_topics_enable):
+        return response
+    missing = sorted(set(request.topics) - {topic.name for topic in response.topics})
+    if not missing:
+        return response
+    specs = [rpc.TopicSpec(name, -1, -1, {}, b"", "") for name in missing]
+    created = await create(rpc.CreateTopicsRequest(specs, AUTO_CREATE_TIMEOUT_MS))
+    for result in created.results:
+        # A topic that cannot be created is absent from the response, and the client reports it as unknown.
+        if result.error not in (0, TopicAlreadyExists.code):
+            log.warning("Failed to create the topic %r automatically: %s", result.name, result.message)
+    return await describe(rpc.MetadataRequest(request.topics, max(created.index, request.min_index)))

@@ -1,369 +1,616 @@
-"""The coordinator's process: one copy of the metadata log, active or standby.
+"""The `Coordinator` actor: one replica of the metadata log, and the cluster's controller while it is the Raft leader.
 
-Every change follows one way: a connection's thread posts a Call and waits; the loop (`coordination.loop`) steps the
-machine for all that has come, the quorum keeps what it appends, and once a majority has it the caller is answered.
+This module does the I/O for `coordination.node.CoordinatorNode`, which makes all decisions. Requests, Raft messages and
+session changes are queued as events, and the node processes them together once per loop iteration. Journal writes run
+on the disk thread while the node continues. That is safe, because Raft sends a message that depends on a write only
+after it has received `Persisted` for that write.
 """
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
+import itertools
 import logging
-import os
-import threading
 import uuid
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+from random import Random
+from typing import Any, Protocol
 
-from rayqueue.actors.coordination.attendance import Attendance
-from rayqueue.actors.coordination.directory import CoordinatorDirectory
-from rayqueue.actors.coordination.loop import CoordinatorLoop, LogCopy
-from rayqueue.actors.coordination.open_calls import OpenCalls
-from rayqueue.actors.coordination.overview import BrokerPlacer, describe
-from rayqueue.actors.coordination.quorum_links import KIND, QuorumLinks, serve_quorum
-from rayqueue.actors.coordination.registration import CoordinatorRegistration
-from rayqueue.actors.coordination.watch_hub import WatchHub
-from rayqueue.actors.driver import Driver
-from rayqueue.actors.legacy import PROTOCOL_VERSION, DataServer, Identity, typed
-from rayqueue.actors.metadata.service import answer_metadata
-from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, ProcessReport
-from rayqueue.actors.processes.directory_files import kept_token
-from rayqueue.actors.processes.ports import bind_server, until_it_listens
-from rayqueue.actors.processes.process import prepare_process
-from rayqueue.actors.processes.progress import Progress
-from rayqueue.coordination.controller import COMMAND_BYTES_MAX, COMMANDS, MAX_WAIT_MS, Controller, FormatCluster
-from rayqueue.coordination.metadata import ClusterState, MetadataImage
-from rayqueue.errors import BrokerNotAvailable, RequestTimeout, StorageError
-from rayqueue.protocol import controller as controller_apis
-from rayqueue.protocol.controller import MetadataRequest, RegisterCoordinator
-from rayqueue.raft.messages import Voter
-from rayqueue.raft.raft import QuorumStatus, RaftConfig
+import pyarrow as pa
+
+from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor, boot_ms, wall_ms
+from rayqueue.actors.broker import describe_or_create
+from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
+from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
+from rayqueue.actors.metadata_publisher import MetadataPublisher, PublishedLog
+from rayqueue.actors.options import (
+    Address,
+    ClusterOverview,
+    CoordinatorOptions,
+    ProcessReport,
+    broker_name,
+    coordinator_name,
+    group_coordinator_name,
+    replica_name,
+)
+from rayqueue.actors.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
+from rayqueue.backoff import doubled
+from rayqueue.coordination import node as effects
+from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.controller import (
+    COMMAND_BYTES_MAX,
+    MAX_WAIT_MS,
+    Call,
+    Controller,
+    FormatCluster,
+    LogMessage,
+    Publish,
+    Stalled,
+    Tick,
+)
+from rayqueue.coordination.metadata import brokers_in_use, describe_cluster
+from rayqueue.coordination.node import CoordinatorNode
+from rayqueue.coordination.topics import ControllerContext
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    NotController,
+    ProcessReplaced,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+)
+from rayqueue.net.addresses import format_addresses
+from rayqueue.net.framing import Buffer
+from rayqueue.net.server import ServerConnection
+from rayqueue.protocol import controller as rpc
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema, serialize_schema, typed_log_schema
+from rayqueue.raft import messages as raft
+from rayqueue.raft.raft import QuorumStatus, RaftConfig, RaftNode
+from rayqueue.raft.storage import RaftStorage
 from rayqueue.storage.files import FileSystem, OsFiles
+from rayqueue.validation import validate
 
 log = logging.getLogger(__name__)
 
-STOP_TIMEOUT_S = 10.0
-ACTIVE_TIMEOUT_S = 30.0
-ACTIVE_RETRY_S = 0.01
-# An entry is never split, and with what is around it must fit into a message (framed_socket.MESSAGE_BYTES_MAX).
-QUORUM = RaftConfig(entry_bytes_max=COMMAND_BYTES_MAX + (1 << 20))
+# A command is never split, so one Raft entry must hold the largest command.
+RAFT_CONFIG = RaftConfig(entry_bytes_max=COMMAND_BYTES_MAX + (1 << 20))
+
+MAX_PENDING_REQUESTS = 1_024
+# The controller applies each request's own timeout. This margin covers a quorum that cannot confirm the response.
+REQUEST_TIMEOUT_MARGIN_S = 15.0
+FORMAT_TIMEOUT_S = 30.0
+FORMAT_RETRY_S = 0.01
+REOPEN_BACKOFF_S = 1.0
+REGISTER_BACKOFF_MAX_S = 0.5
+# A broker's own process serves no records, so it can be absent for longer than a replica actor without harm.
+BROKER_SESSION_FACTOR = 3
+
+COMMAND_APIS = (
+    rpc.CREATE_TOPICS,
+    rpc.DELETE_TOPICS,
+    rpc.CREATE_PARTITIONS,
+    rpc.ALTER_CONFIG,
+    rpc.ELECT_LEADERS,
+    rpc.REASSIGN_PARTITIONS,
+    rpc.CREATE_GROUPS_TOPIC,
+    rpc.ALTER_PARTITIONS,
+    rpc.RESIGN,
+    rpc.REPORT_LOG_ENDS,
+    rpc.CONTROLLED_SHUTDOWN,
+    rpc.REGISTER_COORDINATOR,
+    rpc.REGISTER_BROKER,
+    rpc.REGISTER_REPLICA_ACTOR,
+    rpc.REGISTER_GROUP_ACTOR,
+    rpc.ALLOCATE_PRODUCER_IDS,
+)
 
 
-class Coordinator:
-    """A coordinator's process. A plain class: Ray is applied in `actors.deployment.handles`.
+class Placer(Protocol):
+    """Starts the brokers and the other coordinators on the right nodes. See `deployment.placer`."""
 
-    The constructor returns at once and raises nothing that may pass; `report` says how far it has come. A directory
-    that holds no cluster yet waits for `format`, or, where the options name a cluster, joins it as a standby.
+    def start(self) -> None:
+        """Starts placing, on a thread of its own."""
+
+    def stop(self) -> None:
+        """Starts no more actors."""
+
+    def request_brokers(self, brokers: int | None) -> None:
+        """Raises the number of brokers. None means one on every node."""
+
+    def missing_brokers(self, running: set[int]) -> dict[int, str]:
+        """Returns the brokers that should be running but are not, each with the reason."""
+
+    def missing_coordinators(self, voters: set[int]) -> dict[int, str]:
+        """Returns the coordinators that should be voters but are not, each with the reason."""
+
+    def problems(self) -> list[str]:
+        """Returns the reasons why nodes cannot be used."""
+
+
+class Coordinator(Actor[CoordinatorOptions]):
+    """A coordinator process. The keyword arguments are those of `Actor`.
+
+    With an empty directory, it joins the cluster that its options name. If they name none, it waits for `format` or
+    `join`.
+
+    Args:
+        options: The coordinator's options.
+        create_placer: Creates `placer`. Without it, the caller starts the other actors.
+        files: The file system for the metadata log.
 
     Attributes:
-        standing: "active", "standby", or "empty": it waits for `format`; "" before it knows.
+        standing: "active", "standby", "empty" if it belongs to no cluster yet, or "" while that is unknown.
+        cluster_id: The id of its cluster, or "" while that is unknown.
+        addresses: The addresses of all known coordinators by id. Only the event loop may use them.
+        node: The state machine, while the metadata log is open. Only the event loop may use it.
     """
 
     def __init__(
         self,
         options: CoordinatorOptions,
-        make_placer: Callable[[Coordinator], BrokerPlacer] | None = None,
+        create_placer: Callable[[Coordinator], Placer] | None = None,
         files: FileSystem | None = None,
+        **keywords: Any,
     ) -> None:
-        """make_placer: makes what starts brokers and standbys; None: somebody else does."""
-        prepare_process(options.logging)
-        self.options = options
-        self.incarnation = uuid.uuid4().hex
-        self.progress = Progress("coordinator", options, self.incarnation)
-        self.token: str | None = None
+        # The single disk thread keeps the operations on the directory in order.
+        super().__init__("coordinator", options, options.coordinator_id, disk_threads=1, **keywords)
         self.standing = ""
-        self._directory = CoordinatorDirectory(files or OsFiles(), options)
-        self._placer = make_placer(self) if make_placer else None
-        self._stopping = threading.Event()
-        self._server: DataServer | None = None
-        self._calls = OpenCalls()
-        self._driver = Driver(
-            "coordinator", lambda *turn: self._loop.handle(*turn), lambda: self._loop.next_deadline_ms()
-        )
-        self._hub = WatchHub(self._driver.post)
-        self._attendance = Attendance()
-        self._loop = CoordinatorLoop(
-            options.config,
-            lambda: (options.advertised_host, self.port),
-            self._hub,
-            self._attendance,
-            self._open_copy,
-            self._calls,
-            self._on_applied,
-            self._on_standing,
-        )
-        self._registration = CoordinatorRegistration(self, options.coordinator_id)
-        self._starter = threading.Thread(target=self._start, name="coordinator-start", daemon=True)
-        self._starter.start()
+        self.cluster_id = options.cluster_id
+        self.addresses = dict(options.peers)
+        self.node: CoordinatorNode | None = None
+        self.placer = create_placer(self) if create_placer else None
+        self._directory = CoordinatorDirectory(files or OsFiles(), options.directory, options.coordinator_id)
+        self._transport = RaftTransport(self.connector, self.addresses, self._post, self.spawn)
+        self._publisher = MetadataPublisher(self.loop, options.config, self._post)
+        self._creates_cluster = False
+        self._committed_addresses = self._directory.addresses
+        self._membership: raft.Membership | None = None
+        self._events: list[effects.Event] = []
+        self._writes: list[raft.DiskEffect] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._request_ids = itertools.count(1)
+        self._requests: dict[int, asyncio.Future[Any]] = {}
+        self._disk_work = asyncio.Event()
+        self._metadata_changed = asyncio.Event()
 
-    def __repr__(self) -> str:
-        return f"Coordinator({self.options.name!r}, {self.options.coordinator_id}, {self.progress.state})"
-
-    # --- start and stop ----------------------------------------------------------------------------------------------
-
-    @property
-    def ready(self) -> threading.Event:
-        """Set while it serves, as the active one or as a standby."""
-        return self.progress.ready
-
-    @property
-    def port(self) -> int:
-        """Where it listens; 0 before it does."""
-        return self._server.port if self._server else 0
+        self.server.register(rpc.METADATA, self._handle_metadata)
+        for api in COMMAND_APIS:
+            self.server.register(api, self.submit)
+        self.server.register_callback(rpc.HEARTBEAT, self._publisher.handle_heartbeat)
+        self.server.register_callback(rpc.RAFT, self._handle_raft_message)
+        self.start()
 
     @property
     def active(self) -> bool:
-        """Whether it is the active one, as far as it knows."""
-        return self._loop.machine is not None
+        """Whether this coordinator considers itself the active one."""
+        node = self.node
+        return node is not None and node.controller is not None
 
-    @property
-    def cluster_id(self) -> str:
-        """Of the cluster whose metadata it keeps; "" before that is known."""
-        return self._directory.cluster_id
-
-    @property
-    def known(self) -> dict[int, tuple[str, int]]:
-        """Where coordinators listen, by their ids, as far as this one knows."""
-        mine = {self.options.coordinator_id: (self.options.advertised_host, self.port)}
-        return {**self._directory.addresses, **mine}
-
-    @property
-    def quorum(self) -> QuorumStatus:
-        """How this one sees the quorum.
-
-        Raises:
-            BrokerNotAvailable: it holds no copy of the log.
-        """
-        if self._loop.node is None:
-            raise self._loop.refusal()
-        return self._loop.node.raft.status()
-
-    def _start(self) -> None:
-        if until_it_listens(self._listen_somewhere, self.progress, self._stopping) is None:
-            return
-        self._driver.start()
-        self._directory.answer_for(lambda: self._driver.call(lambda: None, STOP_TIMEOUT_S))
-        self._registration.start()
-        if self._placer is not None:
-            self._placer.start()
-
-    def _listen_somewhere(self) -> int | None:
-        """Lock, token and port; None: it was stopped."""
-        options, directory = self.options, self._directory
-        if not directory.acquire(self._stopping, self.progress.waiting):
-            return None
-        if options.needs_token:
-            self.token = options.config.token or kept_token(Path(options.data_dir) / "token", options.token)
-        self._server = bind_server(
-            directory.path,
-            "coordinator",
-            options.listen_host,
-            self._listen,
-            self._stopping,
-            options.port,
-            self.progress.waiting,
-        )
-        return self._server.port
-
-    def _listen(self, port: int) -> DataServer:
-        options = self.options
-        cluster_id, number = self._directory.cluster_id, options.coordinator_id
-        who = Identity(PROTOCOL_VERSION, cluster_id, "coordinator", number, self.incarnation, os.getpid())
-        return DataServer(
-            options.listen_host,
-            port,
-            token=self.token,
-            identity=who,
-            actions={
-                "metadata": typed(MetadataRequest, self._metadata),
-                **{
-                    name.lower(): typed(api.request, self.ask)
-                    for name, api in vars(controller_apis).items()
-                    if getattr(api, "request", None) in COMMANDS
-                },
-            },
-            exchanges={
-                "watch": self._hub.serve,
-                "attend": self._attendance.serve,
-                KIND: lambda exchange: serve_quorum(exchange, self._driver.post),
-            },
-            max_message_bytes=max(options.config.socket_request_max_bytes, 2 * COMMAND_BYTES_MAX),
-        )
-
-    def format(self, cluster_id: str = "") -> str:
-        """Makes an empty directory the first copy of a cluster's metadata ("": a new id); gives the id of the cluster
-        that it holds.
-
-        Raises:
-            ClusterMismatch: it holds another cluster than the one that was named. StorageError, RequestTimeout.
-        """
-        wanted = cluster_id or uuid.uuid4().hex
-        self._driver.call(lambda: self._form(wanted))
-        self._ask_soon(FormatCluster(wanted, must_match=bool(cluster_id)))
-        return str(self.look_committed(lambda state: state.cluster_id))
-
-    def meet(self, addresses: dict[int, tuple[str, int]]) -> None:
-        """Tells where other coordinators listen, in case all of them have moved and none can tell the others."""
-        self._driver.call(lambda: self._directory.meet(addresses))
-
-    def join(self, cluster_id: str, addresses: dict[int, tuple[str, int]]) -> None:
-        """Tells one that is empty which cluster it belongs to: its directory was lost, and it was restarted as it had
-        been started at first, to found one."""
-
-        def join() -> None:
-            if self._loop.node is None:
-                self._directory.meet(addresses)
-                self._directory.join(cluster_id)
-                self._know(self.cluster_id)  # else it refused the connections that bring the log
-                self._loop.reopen()
-
-        self._driver.call(join)
-
-    def _form(self, cluster_id: str) -> None:
-        """In the loop: the first entries of a log, where there are none."""
-        if self._loop.node is None:
-            self._directory.form(cluster_id)
-            self._loop.reopen()
-
-    def _ask_soon(self, request: Any) -> Any:
-        """As `ask`, waiting until this coordinator is active."""
-        for _ in range(int(ACTIVE_TIMEOUT_S / ACTIVE_RETRY_S)):
-            try:
-                return self.ask(request)
-            except BrokerNotAvailable:
-                state, problem, _ = self.progress.snapshot()
-                if state == "failed":
-                    raise StorageError(problem) from None
-                if self._stopping.wait(ACTIVE_RETRY_S):
-                    raise
-        raise RequestTimeout(f"no coordinator has become active in {ACTIVE_TIMEOUT_S:g} s: `rayqueue status` says more")
-
-    def stop(self) -> None:
-        """Ends all streams and calls, closes the log, and lets go of the directory and the port."""
-        self._stopping.set()
-        if self._placer is not None:
-            self._placer.stop()
-        self._starter.join(STOP_TIMEOUT_S)
-        self._registration.stop(STOP_TIMEOUT_S)
-        self._hub.close()
-        self._driver.stop()
-        self._loop.close(BrokerNotAvailable("the coordinator stops"))
-        if self._server is not None:
-            self._server.shutdown()
-        self._directory.release()
+    # Methods for other threads
 
     def report(self) -> ProcessReport:
-        """What this process is and how it does; never waits."""
-        return self.progress.report(self.port, self.standing)
+        report = super().report()
+        report.standing = self.standing
+        return report
 
-    # --- calls (connections' and Ray's threads) ----------------------------------------------------------------------
+    def stop(self) -> None:
+        if self.placer is not None:
+            self.placer.stop()
+        super().stop()
 
-    def ask(self, request: Any) -> Any:
-        """Puts a request to the machine and waits for its answer.
-
-        Raises:
-            NotController: this coordinator is not active. RayQueueError: what the machine refused it with.
-        """
-        if self._stopping.is_set():
-            raise BrokerNotAvailable("the coordinator stops")
-        call = self._calls.begin(request)
-        self._driver.post(call)
-        return self._calls.wait(call, MAX_WAIT_MS / 1000 + STOP_TIMEOUT_S)
-
-    def look(self, at: Callable[[ClusterState, Controller], Any]) -> Any:
-        """Runs `at(state, machine)` between two events.
+    def format(self) -> str:
+        """Creates a new cluster in an empty directory, and returns the id of the cluster that the directory holds.
 
         Raises:
-            NotController: this coordinator is not active. BrokerNotAvailable: it does not serve at present.
+            StorageError: The metadata log cannot be written.
+            RequestTimeout: This coordinator did not become active in time.
         """
 
-        def run() -> Any:
-            if self._loop.machine is None:
-                raise self._loop.refusal()
-            return at(self._loop.machine.state, self._loop.machine)
+        async def format_cluster() -> str:
+            if not self.cluster_id and self.node is None:
+                self._creates_cluster = True
+                self._disk_work.set()
+            while not self.active:
+                if (report := self.report()).state == "failed":
+                    raise StorageError(report.problem)
+                await asyncio.sleep(FORMAT_RETRY_S)
+            await self.submit(FormatCluster(uuid.uuid4().hex, must_match=False))
+            return self.cluster_id
 
-        if not self.ready.is_set() and self._loop.node is None:
-            raise BrokerNotAvailable(self.progress.problem or "the coordinator is starting: try again")
-        return self._driver.call(run, STOP_TIMEOUT_S)
+        return self.call_coroutine(format_cluster, FORMAT_TIMEOUT_S)
 
-    def look_committed(self, at: Callable[[ClusterState], Any]) -> Any:
-        """Runs `at(state)` on what is committed, as far as this copy has heard, active or not."""
-        return self._driver.call(lambda: at(self._loop.image.state), STOP_TIMEOUT_S)
+    def join(self, cluster_id: str, addresses: dict[int, Address]) -> None:
+        """Makes an empty coordinator join a cluster.
+
+        Ray restarts the first coordinator without a cluster id. If it has lost its directory, it needs this call.
+        """
+
+        def join_cluster() -> None:
+            if self.standing == "empty" and not self._creates_cluster:
+                self._update_addresses(addresses)
+                self._set_cluster_id(cluster_id)
+                self._disk_work.set()
+
+        self.call_on_loop(join_cluster)
+
+    def introduce(self, addresses: dict[int, Address]) -> None:
+        """Provides the addresses of the other coordinators, in case all of them have moved."""
+        self.call_on_loop(lambda: self._update_addresses(addresses))
+
+    def quorum_status(self) -> QuorumStatus:
+        """Returns this coordinator's view of the quorum.
+
+        Raises:
+            BrokerNotAvailable: The metadata log is not open.
+        """
+        return self.call_on_loop(lambda: self._open_node().raft.status())
 
     def overview(self) -> ClusterOverview:
-        """All that is known of the cluster.
+        """Returns the state of the whole cluster.
 
         Raises:
-            NotController: this coordinator is not active. BrokerNotAvailable: it does not serve at present.
+            BrokerNotAvailable: This coordinator is not active.
         """
+        return self.call_on_loop(self._overview)
 
-        def tell(_: ClusterState, machine: Controller) -> ClusterOverview:
-            assert self._loop.node is not None
-            return describe(machine, self._loop.node.raft.status(), self.options, self.token, self._placer)
+    # Starting, and the disk
 
-        return self.look(tell)  # type: ignore[no-any-return]  # as `tell` gave it
+    async def run(self) -> None:
+        options = self.options
+        await self.acquire_lock([options.directory / "lock"])
+        await self.retry(lambda: self.run_blocking(self._load_directory))
+        self._set_cluster_id(self._directory.identity.cluster_id)
+        self._committed_addresses = self._directory.addresses
+        self._update_addresses(self._committed_addresses.addresses)
+        await self.listen("coordinator", options.port)
+        self._update_addresses({})
+        self._publisher.start()
+        self.spawn(self._keep_registered())
+        if self.placer is not None:
+            self.placer.start()
+        while True:
+            try:
+                await self._write_journal(await self._open_log())
+            except RayQueueError as error:
+                # The content of the journal is unknown now, so the node must be rebuilt from the files. The pending
+                # requests fail, although their changes may have been committed.
+                self._close_node(error)
+                self.set_failed(error)
+            await asyncio.sleep(REOPEN_BACKOFF_S)
 
-    def overview_if_active(self) -> ClusterOverview | str:
-        """The same; or why there is none, in words. For callers that ask all coordinators at once."""
+    async def close(self) -> None:
+        self._close_node(BrokerNotAvailable("The coordinator is shutting down."))
+        await self.run_blocking(self._directory.close_log)
+
+    def _load_directory(self) -> None:
+        options = self.options
+        self._directory.load(options.cluster_id)
+        save_token(Path(options.data_dir, MEMBER_TOKEN_FILE), options.member_token)
+        if options.token is not None and options.config.token is None:
+            save_token(Path(options.data_dir, CLIENT_TOKEN_FILE), options.token)
+
+    async def _open_log(self) -> RaftStorage:
+        """Opens the metadata log and creates the node. With an empty log, it first waits for `format` or `join`."""
+        while True:
+            self._disk_work.clear()
+            storage = await self.run_blocking(self._directory.open_log, self._creates_cluster)
+            if self.cluster_id or not storage.empty:
+                break
+            self._set_standing("empty")
+            await self._disk_work.wait()
+        config = self.options.config
+        session_ms = config.broker_session_timeout_ms
+        timeouts = SessionTimeouts(broker_ms=BROKER_SESSION_FACTOR * session_ms, actor_ms=session_ms)
+        context = ControllerContext(config, ArrowSchemas(), lambda: uuid.uuid4().bytes, timeouts)
+        raft_node = RaftNode(self._directory.voter, storage.state, RAFT_CONFIG, Random(), boot_ms())
+        self.node = CoordinatorNode(raft_node, context, self.addresses[raft_node.me.coordinator_id], self._publisher.idle_ms)
+        self._publisher.log = PublishedLog([], 0)
+        self._wait_for_quorum(self.node)
+        self._post(Tick())
+        self._metadata_changed.set()
+        return storage
+
+    async def _write_journal(self, storage: RaftStorage) -> None:
+        """Performs the node's writes until the disk fails. Writes that accumulate during an fsync share the next one."""
+        directory = self._directory
+        while True:
+            await self._disk_work.wait()
+            self._disk_work.clear()
+            writes, self._writes = self._writes, []
+            if writes:
+                self._post(raft.Persisted(await self.run_blocking(storage.write, writes)))
+            cluster_id = self._open_node().image.state.cluster_id
+            if cluster_id and cluster_id != directory.identity.cluster_id:
+                await self.run_blocking(directory.save_cluster_id, cluster_id)
+            if self._committed_addresses != directory.addresses:
+                await self.run_blocking(directory.save_addresses, self._committed_addresses)
+
+    def _close_node(self, error: RayQueueError) -> None:
+        self.node, self._membership, self.standing = None, None, ""
+        self._events, self._writes = [], []
+        self._publisher.set_epoch(rpc.NOT_ACTIVE)
+        self._transport.retain(())
+        for request_id in self._requests:
+            self._complete(request_id, type(error)(str(error)))
+
+    def _open_node(self) -> CoordinatorNode:
+        if self.node is None:
+            problem = self.report().problem or "It is starting, or does not belong to a cluster yet."
+            raise NotController(f"Coordinator {self.options.coordinator_id} has not opened its metadata log. {problem}")
+        return self.node
+
+    # Requests
+
+    async def submit(self, request: Any) -> Any:
+        """Passes a request to the controller and returns its response.
+
+        Raises:
+            NotController: This coordinator is not active.
+            RequestTimeout: The quorum did not respond in time. The request may still take effect.
+            RayQueueError: The controller rejected the request.
+        """
+        self._open_node()
+        if len(self._requests) >= MAX_PENDING_REQUESTS:
+            raise BrokerNotAvailable(f"The coordinator has {MAX_PENDING_REQUESTS} pending requests. Retry later.")
+        request_id = next(self._request_ids)
+        response = self._requests[request_id] = self.loop.create_future()
+        timeout_s = min(max(getattr(request, "timeout_ms", 0), 0), MAX_WAIT_MS) / 1000 + REQUEST_TIMEOUT_MARGIN_S
+        timeout = RequestTimeout(f"The coordinator did not complete the request within {timeout_s:g} s.")
+        timer = self.loop.call_later(timeout_s, self._complete, request_id, timeout)
+        self._post(Call(request_id, request))
         try:
-            return self.overview()
-        except BrokerNotAvailable as error:
-            return str(error)
+            return await response
+        finally:
+            timer.cancel()
+            del self._requests[request_id]
 
-    def want_brokers(self, brokers: int | None) -> None:
-        """At least so many brokers are wanted; None: one on every node."""
-        if self._placer is not None:
-            self._placer.want(brokers)
+    def _complete(self, request_id: int, response: Any) -> None:
+        future = self._requests.get(request_id)
+        if future is None or future.done():
+            return
+        if isinstance(response, RayQueueError):
+            future.set_exception(response)
+        else:
+            future.set_result(response)
 
-    def stop_placing(self) -> None:
-        """Brokers that end from now on are not started again: the cluster is being shut down."""
-        if self._placer is not None:
-            self._placer.stop()
+    async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+        return await describe_or_create(request, self.options.config, self.submit, self.submit)
 
-    def registration(self) -> RegisterCoordinator | None:
-        """How this process registers; None while there is nothing to register with."""
-        options, directory = self.options, self._directory
-        if not directory.cluster_id or self._loop.node is None:
-            return None
-        return RegisterCoordinator(
+    def _handle_raft_message(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
+    ) -> None:
+        self._post(raft.decode_message(request.message))
+
+    # Running the node
+
+    def _post(self, event: effects.Event) -> None:
+        if self.node is not None:
+            if not self._events:
+                self.loop.call_soon(self._process_events)
+            self._events.append(event)
+
+    def _process_events(self) -> None:
+        node = self.node
+        if node is None:
+            return
+        self._publisher.detect_stall()
+        events, self._events = self._events, []
+        # The controller checks its deadlines after every event, so it must learn about a stall first.
+        events.sort(key=lambda event: not (isinstance(event, effects.SessionEvent) and isinstance(event.event, Stalled)))
+        now_ms, timestamp_ms = boot_ms(), wall_ms()
+        image, end = node.image, node.image.end
+        for event in events:
+            for effect in node.step(event, now_ms, timestamp_ms):
+                self._perform(node, effect)
+            validate(node)
+        if node.image is not image or node.image.end != end:
+            self._on_commit(node)
+        if node.raft.log.membership is not self._membership:
+            self._membership = membership = node.raft.log.membership
+            self._transport.retain({*membership.voters, *membership.learners})
+        if self._timer is not None:
+            self._timer.cancel()
+        if (deadline_ms := node.next_deadline_ms()) is not None:
+            self._timer = self.loop.call_later(max(1, deadline_ms - boot_ms()) / 1000, self._post, Tick())
+
+    def _perform(self, node: CoordinatorNode, effect: effects.Effect) -> None:
+        if isinstance(effect, raft.DiskEffect):
+            self._writes.append(effect)
+            self._disk_work.set()
+            return
+        match effect:
+            case raft.Send():
+                self._transport.send(effect.message)
+            case effects.Respond():
+                self._complete(effect.call, effect.response)
+            case effects.RecordsCommitted():
+                self._publisher.log.append(effect.records)
+            case effects.SnapshotLoaded():
+                self._publisher.log = PublishedLog(effect.records, effect.end)
+            case effects.SnapshotCreated():
+                self._publisher.log.set_snapshot(effect.records)
+            case Publish():
+                self._publisher.publish()
+            case effects.Activated():
+                log.info("Became the active coordinator in epoch %d, at metadata index %d", effect.epoch, effect.end)
+                self._publisher.set_epoch(effect.epoch)
+                self._set_standing("active")
+            case raft.StepDown():
+                log.warning("Stepped down as the active coordinator of epoch %d: %s", effect.epoch, effect.reason)
+                self._publisher.set_epoch(rpc.NOT_ACTIVE)
+                self._wait_for_quorum(node)
+            case raft.LeaderKnown():
+                log.info("The leader of coordinator epoch %d is %s", effect.epoch, effect.leader or "unknown")
+                if effect.leader not in (None, node.raft.me):
+                    self._set_standing("standby")
+            case effects.Halted():
+                # Reopening the log would fail in the same way, and would disrupt the quorum each time.
+                self.standing = "standby"
+                self.halt(effect.error)
+            case LogMessage():
+                log.log(effect.level, "%s", effect.message)
+
+    def _on_commit(self, node: CoordinatorNode) -> None:
+        state = node.image.state
+        self._set_cluster_id(state.cluster_id)
+        previous = self._committed_addresses
+        addresses = {number: (record.host, record.port) for number, record in state.coordinators.items()}
+        # The replay after a restart repeats old addresses. They must not replace the stored or the introduced ones.
+        if addresses != previous.addresses and node.image.end >= previous.index:
+            self._committed_addresses = CoordinatorAddresses(node.image.end, addresses)
+            self._update_addresses(dict(addresses.items() - previous.addresses.items()))
+        self._disk_work.set()
+        self._metadata_changed.set()
+
+    def _set_cluster_id(self, cluster_id: str) -> None:
+        if cluster_id:
+            self.cluster_id = self.server.identity.cluster_id = self.connector.cluster_id = cluster_id
+
+    def _update_addresses(self, addresses: dict[int, Address]) -> None:
+        self.addresses.update(addresses)
+        self.addresses[self.options.coordinator_id] = self.options.advertised_host, self.port
+
+    def _set_standing(self, standing: str) -> None:
+        if not self.stopping:
+            self.standing = standing
+            self.set_running()
+
+    def _wait_for_quorum(self, node: CoordinatorNode) -> None:
+        voters = ", ".join(map(str, sorted(voter.coordinator_id for voter in node.raft.log.membership.voters)))
+        if voters:
+            reason = f"No majority of the coordinators {voters} is reachable. Start the nodes that hold their data."
+        else:
+            reason = "This coordinator has not been added to the quorum yet."
+        self.standing = "standby"
+        self.set_waiting(BrokerNotAvailable(reason), logging.INFO)
+
+    # Registration
+
+    async def _keep_registered(self) -> None:
+        """Registers with the active coordinator whenever the committed metadata does not name this process."""
+        attempt = 0
+        while True:
+            self._metadata_changed.clear()
+            if not self._needs_registration():
+                attempt = 0
+                await self._metadata_changed.wait()
+                continue
+            try:
+                await self._register()
+            except ProcessReplaced as error:
+                # Two processes would take the id from each other forever. Raft is not affected, because it identifies
+                # a replica by its directory id too.
+                log.error("Stopped registering, because another process has this coordinator's id: %s", error)
+                return
+            await asyncio.sleep(doubled(RETRY_BACKOFF_S, attempt, REGISTER_BACKOFF_MAX_S))
+            attempt += 1
+
+    def _needs_registration(self) -> bool:
+        if self.node is None or not self.cluster_id:
+            return False
+        me = self.node.raft.me
+        record = self.node.image.state.coordinators.get(me.coordinator_id)
+        return record is None or (record.incarnation, record.directory_id) != (self.incarnation, me.directory_id)
+
+    async def _register(self) -> None:
+        """Offers the registration to each coordinator until one accepts it. The known leader comes first."""
+        options, raft_node = self.options, self._open_node().raft
+        request = rpc.RegisterCoordinator(
             options.coordinator_id,
-            directory.identity.directory_id,
+            raft_node.me.directory_id,
             self.incarnation,
             options.advertised_host,
             self.port,
             options.node_id,
         )
+        leader_id = raft_node.leader.coordinator_id if raft_node.leader else -1
+        for number, address in sorted(self.addresses.items(), key=lambda item: item[0] != leader_id):
+            try:
+                if number == options.coordinator_id:
+                    await self.submit(request)
+                else:
+                    with closing(await self.connector.connect(*address, CONNECT_TIMEOUT_S)) as connection:
+                        await connection.call(rpc.REGISTER_COORDINATOR, request, REGISTER_TIMEOUT_S)
+                return
+            except ProcessReplaced:
+                raise
+            except RayQueueError as error:
+                level = logging.DEBUG if error.retriable else logging.ERROR
+                log.log(level, "Failed to register with coordinator %d: %s", number, error)
 
-    def _metadata(self, request: MetadataRequest) -> Any:
-        return answer_metadata(request, self.options.config, self.ask, self.ask)
+    # The overview
 
-    # --- the loop ----------------------------------------------------------------------------------------------------
+    def _overview(self) -> ClusterOverview:
+        node = self._open_node()
+        controller = node.controller
+        if controller is None:
+            raise node.not_controller_error()
+        state, quorum = controller.state, node.raft.status()
+        brokers = brokers_in_use(state)
+        replica_actors = [actor for _, actor in sorted(state.replica_actors.items())]
+        incarnations = [broker.incarnation for broker in brokers] + [actor.incarnation for actor in replica_actors]
+        everything = rpc.MetadataRequest(None)
+        return ClusterOverview(
+            bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in brokers]),
+            options=dataclasses.replace(self.options, member_token=""),
+            metadata=describe_cluster(state, everything, controller.end, controller.address, controller.epoch),
+            brokers=brokers,
+            replica_actors=replica_actors,
+            coordinators=[record for _, record in sorted(state.coordinators.items())],
+            quorum=quorum,
+            sessions=set(filter(controller.has_session, incarnations)),
+            missing=self._missing_actors(controller, quorum),
+            problems=self.placer.problems() if self.placer else [],
+        )
 
-    def _open_copy(self) -> LogCopy | None:
-        directory = self._directory
-        opened = directory.open()
-        if opened is None:
-            return None
-        me, store = opened
-        links = QuorumLinks(me, directory.cluster_id, self.token, self._address_of, self._driver.post)
-        return LogCopy(me, store, links, QUORUM)
+    def _missing_actors(self, controller: Controller, quorum: QuorumStatus) -> dict[str, str]:
+        name, state = self.options.name, controller.state
+        running = {number for number, broker in state.brokers.items() if controller.has_session(broker.incarnation)}
+        missing: dict[str, str] = {}
+        if self.placer is not None:
+            voters = {voter.coordinator_id for voter in quorum.membership.voters}
+            for number, reason in self.placer.missing_brokers(running).items():
+                missing[broker_name(name, number)] = reason
+            for number, reason in self.placer.missing_coordinators(voters).items():
+                missing[coordinator_name(name, number)] = reason
+        for broker_id in sorted(running):
+            for slot in range(state.brokers[broker_id].pool_size):
+                actor = state.replica_actors.get((broker_id, slot))
+                if actor is None or not controller.has_session(actor.incarnation):
+                    missing[replica_name(name, broker_id, slot)] = "has not registered"
+                elif not controller.is_ready(actor):
+                    missing[replica_name(name, broker_id, slot)] = "is opening its partitions"
+        for broker_id in sorted(running & state.group_brokers()):
+            group_actor = state.group_actors.get(broker_id)
+            if group_actor is None or not controller.has_session(group_actor.incarnation):
+                missing[group_coordinator_name(name, broker_id)] = "has not registered"
+        return missing
 
-    def _address_of(self, voter: Voter) -> tuple[str, int] | None:
-        return self.known.get(voter.coordinator_id)
 
-    def _on_applied(self, image: MetadataImage) -> None:
-        self._directory.note(image)
-        self._know(image.state.cluster_id)
-        self._registration.look(image.state)
+class ArrowSchemas:
+    """The operations on Arrow schemas that the controller needs. The controller itself does not import pyarrow."""
 
-    def _know(self, cluster_id: str) -> None:
-        if self._server is not None and cluster_id:
-            self._server.identity.cluster_id = cluster_id
+    def log_schema(self, user_schema: bytes) -> bytes:
+        """Returns the serialized log schema for a topic's schema. An empty one selects Kafka's record format.
 
-    def _on_standing(self, standing: BaseException | str) -> None:
-        if isinstance(standing, BrokerNotAvailable):
-            self.progress.waiting(str(standing), "BrokerNotAvailable", expected=True)
-        elif isinstance(standing, BaseException):
-            self.progress.failed(standing)
-        else:
-            self.standing = standing
-            self.progress.running()
+        Raises:
+            SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
+        """
+        return serialize_schema(typed_log_schema(deserialize_schema(user_schema)) if user_schema else DEFAULT_SCHEMA)
+
+    def columns(self, log_schema: bytes) -> dict[str, bool]:
+        """Returns the names of all columns except `timestamp`, and whether each can be the key."""
+        types = pa.types
+        key_types = (
+            types.is_integer,
+            types.is_string,
+            types.is_large_string,
+            types.is_binary,
+            types.is_large_binary,
+            types.is_fixed_size_binary,
+        )
+        fields = [field for field in deserialize_schema(log_schema) if field.name != "timestamp"]
+        return {field.name: any(is_type(field.type) for is_type in key_types) for field in fields}

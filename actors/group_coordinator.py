@@ -28,7 +28,6 @@ from rayqueue.actors.metadata.registration import Registration
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.actors.processes.directory_lock import DirectoryLock, groups_lock
 from rayqueue.actors.processes.ports import bind_server
-from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.metadata import ClusterState, Record
@@ -68,11 +67,10 @@ class GroupCoordinator:
         on_failure: called when this process must not go on.
     """
 
-    def __init__(self, options: BrokerOptions, on_failure: Callable[[BaseException], None] = die) -> None:
-        prepare_process(options.logging)
+    def __init__(self, options: BrokerOptions, on_failure: Callable[[BaseException], None] = die, **keywords: Any) -> None:
         self.options = options
         self._registration = Registration(
-            options, lambda state: state.group_actors.get(options.broker_id), self._on_metadata, on_failure
+            options, lambda state: state.group_actors.get(options.broker_id), self._on_metadata, on_failure, **keywords
         )
         self.incarnation = self._registration.incarnation
         self.progress = Progress("groups", options, self.incarnation)

@@ -1,6 +1,12 @@
-"""What the processes are started with. They travel through Ray's pickle and stay the same across restarts."""
+"""The options that actors are started with, and the reports that they return through Ray.
+
+Ray restarts an actor with its original options, so anything that can change later must come from the data directory.
+"""
 
 from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
 
 import msgspec
 
@@ -15,141 +21,137 @@ from rayqueue.coordination.placement import (
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.raft.raft import QuorumStatus
 
-LOOPBACK = frozenset({"127.0.0.1", "localhost", "::1"})
-ANY_ADDRESS = frozenset({"0.0.0.0", "::"})
+Address = tuple[str, int]
 
 
-class Logging(msgspec.Struct, frozen=True):
-    """Where a process writes its log. file: "" for none of its own (as in tests within one process)."""
-
-    file: str = ""
-    level: str = "INFO"
-
-    @classmethod
-    def of(cls, data_dir: str, process: str, level: str) -> Logging:
-        """In `<data_dir>/logs/<process>.log`."""
-        return cls(f"{data_dir}/logs/{process}.log", level)
-
-
-class CoordinatorOptions(msgspec.Struct, frozen=True):
-    """Of the coordinator.
+@dataclass(frozen=True, kw_only=True)
+class ActorOptions:
+    """The options that all actors have.
 
     Attributes:
-        name: the cluster's.
-        coordinator_id: which of the cluster's it is.
-        data_dir: the directory on its node; it uses `coordinator-<id>/` in it.
-        asked_data_dir: as it was asked for: `~` is the home of whoever runs on a node, also on one that joins later.
-        listen_host, advertised_host: where it listens, what others are told.
-        brokers: wanted; None: one on every node, -1: somebody else starts them.
-        needs_token: whether callers need a token: `config.token`, or one made and kept in data_dir.
-        loopback: nobody outside this machine can reach the cluster.
-        node_id: Ray's.
-        python_path: the directory with rayqueue, for workers that do not find it by themselves; "": they do.
-        cluster_id: the cluster whose metadata it is to keep a copy of; "": what its directory holds, or is told to.
-        peers: where coordinators listen, by id, for one whose directory does not know.
-        token: to be kept in data_dir, where it needs one and the configuration has none.
+        name: The name of the cluster.
+        cluster_id: The id of the cluster. It is empty for the coordinator that creates the cluster.
+        config: The broker settings.
+        data_dir: The absolute path of the data directory on the actor's node.
+        listen_host: The address to listen on.
+        advertised_host: The host that other processes connect to.
+        token: The client token, or None if clients need no token.
+        member_token: The credential of the cluster's own processes. Clients must never see it.
+        node_id: The id of the Ray node.
+        log_file: The log file of the process, or "" if it shares a process with other actors.
+        log_level: The name of a `logging` level.
+        python_path: The directory that contains rayqueue, or "" if Ray's workers can import it without help.
+        workers_are_niced: Whether Ray gives its workers on this node a low CPU priority by default.
     """
 
     name: str
+    cluster_id: str = ""
+    config: BrokerConfig
     data_dir: str
     listen_host: str
     advertised_host: str
-    config: BrokerConfig
-    asked_data_dir: str = ""
-    brokers: int | None = -1
-    needs_token: bool = False
-    loopback: bool = True
+    token: str | None = field(default=None, repr=False)
+    member_token: str = field(repr=False)
     node_id: str = ""
-    logging: Logging = Logging()
+    log_file: str = ""
+    log_level: str = "INFO"
     python_path: str = ""
+    workers_are_niced: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class CoordinatorOptions(ActorOptions):
+    """The options of a coordinator.
+
+    Attributes:
+        coordinator_id: Its number within the cluster.
+        requested_data_dir: The data directory as the user gave it. Each node expands a leading `~` itself.
+        brokers: The minimum number of brokers, or None for one broker on every node.
+        loopback: Whether the cluster is only reachable from its own machine.
+        peers: The addresses of the other coordinators, by id.
+    """
+
     coordinator_id: int = 0
-    cluster_id: str = ""
-    peers: tuple[tuple[int, tuple[str, int]], ...] = ()
-    token: str | None = None
+    requested_data_dir: str = ""
+    brokers: int | None = None
+    loopback: bool = True
+    peers: dict[int, Address] = field(default_factory=dict)
 
     @property
-    def directory(self) -> str:
+    def directory(self) -> Path:
         """The coordinator's own directory."""
-        return f"{self.data_dir}/coordinator-{self.coordinator_id}"
+        return Path(self.data_dir, f"coordinator-{self.coordinator_id}")
 
     @property
     def port(self) -> int:
-        """The port that was set, or 0."""
+        """The configured port, or 0."""
         return self.config.port + COORDINATOR_PORT_OFFSET + self.coordinator_id if self.config.port else 0
 
 
-class BrokerOptions(msgspec.Struct, frozen=True):
-    """Of a broker.
+@dataclass(frozen=True, kw_only=True)
+class BrokerOptions(ActorOptions):
+    """The options of a broker, of its replica actors and of its group coordinator.
 
     Attributes:
-        data_dir: the directory on its node; it uses `<broker_id>/` in it.
-        coordinators: hosts and ports; any of them may be the active one.
-        node_id: Ray's. pool_size: replica actors. standbys: processes more than that, which stand by.
+        broker_id: The id of the broker.
+        coordinators: The addresses of the coordinators. Any of them may be active.
+        pool_size: The number of slots, each of which is served by one replica actor.
+        standbys: The number of additional replica actors that wait for a free slot.
     """
 
-    name: str
-    cluster_id: str
     broker_id: int
-    data_dir: str
-    listen_host: str
-    advertised_host: str
-    coordinators: tuple[tuple[str, int], ...]
-    token: str | None
-    config: BrokerConfig
-    node_id: str = ""
+    coordinators: tuple[Address, ...]
     pool_size: int = 1
     standbys: int = 0
-    logging: Logging = Logging()
-    python_path: str = ""
 
     @property
-    def directory(self) -> str:
+    def directory(self) -> Path:
         """The broker's own directory."""
-        return f"{self.data_dir}/{self.broker_id}"
+        return Path(self.data_dir, str(self.broker_id))
+
+    @property
+    def broker_lock(self) -> Path:
+        """The lock file of the broker."""
+        return self.directory / "lock"
+
+    @property
+    def groups_lock(self) -> Path:
+        """The lock file of the group coordinator."""
+        return self.directory / "locks" / "groups"
+
+    def replica_lock(self, slot: int) -> Path:
+        """Returns the lock file of a slot."""
+        return self.directory / "locks" / f"replica-{slot}"
 
     @property
     def port(self) -> int:
-        """The port that was set, or 0."""
+        """The configured port of the broker, or 0."""
         return self.config.port + self.broker_id if self.config.port else 0
-
-    def replica_port(self, slot: int) -> int:
-        """The port that was set for a replica actor, or 0."""
-        if not self.config.port:
-            return 0
-        # Brokers that share a machine have fewer than one that was there alone, so theirs do not count.
-        most = self.config.num_replica_actors or DEFAULT_POOL_SIZE_MAX
-        return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * most + slot
 
     @property
     def groups_port(self) -> int:
-        """The port that was set for the group coordinator, or 0."""
+        """The configured port of the group coordinator, or 0."""
         return self.config.port + GROUPS_PORT_OFFSET + self.broker_id if self.config.port else 0
 
-    @property
-    def groups_logging(self) -> Logging:
-        """Where the group coordinator writes its log."""
-        if not self.logging.file:
-            return Logging()
-        return Logging.of(self.data_dir, f"broker-{self.broker_id}-groups", self.logging.level)
-
-    def replica_logging(self, slot: int) -> Logging:
-        """Where a replica actor writes its log."""
-        if not self.logging.file:
-            return Logging()
-        return Logging.of(self.data_dir, f"broker-{self.broker_id}-replica-{slot}", self.logging.level)
+    def replica_port(self, slot: int) -> int:
+        """Returns the configured port of a slot, or 0."""
+        if not self.config.port:
+            return 0
+        # Brokers can have different pool sizes, so each broker reserves ports for the largest possible pool.
+        ports_per_broker = self.config.num_replica_actors or DEFAULT_POOL_SIZE_MAX
+        return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * ports_per_broker + slot
 
 
 class ProcessReport(msgspec.Struct):
-    """What a process says of itself, through Ray.
+    """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
 
     Attributes:
         role: "coordinator", "broker", "replica" or "groups".
-        state: "starting", "running", "waiting" or "failed"; problem: why it is not running, or what
-            ails it though it is.
-        error: class name of a problem that is an error.
-        started_ms: when this incarnation began, ms since the epoch: Ray restarts a process that crashed without a word.
-        standing: of a coordinator: "active", "standby", or "empty" (no cluster's yet).
-        slot: the one that a replica actor serves; -1: none.
+        state: "starting", "waiting", "running" or "failed".
+        problem: Why the actor is not running, or a problem that it has although it is running.
+        error: The code of the error that corresponds to `problem`, or 0.
+        standing: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
+        slot: The slot that a replica actor serves, or -1.
     """
 
     role: str
@@ -157,7 +159,7 @@ class ProcessReport(msgspec.Struct):
     incarnation: str
     state: str
     problem: str = ""
-    error: str = ""
+    error: int = 0
     host: str = ""
     port: int = 0
     node_id: str = ""
@@ -169,27 +171,48 @@ class ProcessReport(msgspec.Struct):
 
 
 class ClusterOverview(msgspec.Struct):
-    """What the coordinator says of the cluster, through Ray.
+    """The active coordinator's view of the cluster.
 
     Attributes:
-        bootstrap_servers, token: what a client needs.
-        options: what the coordinator runs with.
-        metadata: brokers, topics, leaders. brokers, replica_actors: as registered; brokers that were replaced are not
-            there any more.
-        watching: incarnations of the processes that follow the metadata log at present.
-        missing: what is not there yet that should be, in words, by the name of the actor; empty: all serve.
-        problems: nodes that cannot be used, and why.
-        coordinators: as registered. quorum: as the active one sees it.
+        bootstrap_servers: The addresses of the brokers.
+        options: The coordinator's options, without the member token.
+        metadata: All topics and their leaders.
+        brokers: The registered brokers, except those that have been replaced.
+        replica_actors: The registered replica actors.
+        coordinators: The registered coordinators.
+        quorum: The state of the Raft quorum.
+        sessions: The incarnations of the brokers and replica actors that have a session.
+        missing: The actors that should be running but are not ready, by name, each with the reason.
+        problems: The reasons why nodes cannot be used.
     """
 
     bootstrap_servers: str
-    token: str | None
     options: CoordinatorOptions
     metadata: MetadataResponse
     brokers: list[BrokerRecord]
     replica_actors: list[ReplicaActorRecord]
-    watching: list[str]
-    missing: dict[str, str]
-    problems: list[str]
     coordinators: list[CoordinatorRecord]
     quorum: QuorumStatus
+    sessions: set[str]
+    missing: dict[str, str]
+    problems: list[str]
+
+
+def coordinator_name(cluster: str, coordinator_id: int) -> str:
+    """Returns the name of a coordinator's Ray actor."""
+    return f"{cluster}/coordinator-{coordinator_id}"
+
+
+def broker_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of a broker's Ray actor."""
+    return f"{cluster}/broker-{broker_id}"
+
+
+def replica_name(cluster: str, broker_id: int, number: int) -> str:
+    """Returns the name of a replica actor. `number` is its preferred slot. Standbys have higher numbers."""
+    return f"{broker_name(cluster, broker_id)}/replica-{number}"
+
+
+def group_coordinator_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of a group coordinator's Ray actor."""
+    return f"{broker_name(cluster, broker_id)}/groups"

@@ -20,11 +20,9 @@ from pathlib import Path
 from rayqueue.actors.driver import die
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.actors.processes.directory_lock import DirectoryLock, replica_lock
-from rayqueue.actors.processes.hang_watch import BROKER_STOPPED_AFTER, HangWatch
-from rayqueue.actors.processes.lock_holder import holder_of
-from rayqueue.actors.processes.process import prepare_process
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.actors.replication.replica_host import ReplicaHost
+from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.errors import StorageError
 
 log = logging.getLogger(__name__)
@@ -46,7 +44,6 @@ class PartitionReplica:
     """
 
     def __init__(self, options: BrokerOptions, place: int, on_failure: Callable[[BaseException], None] = die) -> None:
-        prepare_process(options.logging)
         self._options = options
         self._place = place
         self._on_failure = on_failure
@@ -56,7 +53,7 @@ class PartitionReplica:
         self._lock = threading.Lock()  # over `_replica`, against a slot that is taken while `stop` runs
         # The first one, and those that are more than the slots: two by default, of which one may hang with the broker.
         broker = [Path(options.directory) / "lock"] if place == 0 or place >= options.pool_size else []
-        self._watch = HangWatch(lambda: broker, BROKER_STOPPED_AFTER)
+        self._watch = Supervisor(lambda: map(Supervised, broker), options.config.process_hang_timeout_ms)
         if broker:
             self._watch.start()
         threading.Thread(target=self._run, name="replica-slot", daemon=True).start()
@@ -98,30 +95,9 @@ class PartitionReplica:
                 self._stopping.wait(DISK_RETRY_S)
                 continue
             first = locks.get(self._place, locks[0])
-            self._progress.waiting(f"{first.path.parent} is in use by {first.holder()}", expected=True)
-            self._wait_for_end([holder.pid for lock in locks.values() if (holder := holder_of(lock.path)) is not None])
+            self._progress.waiting(f"{first.path.parent} is in use by another process", expected=True)
+            self._stopping.wait(0.05)
         return None
-
-    def _wait_for_end(self, pids: Iterable[int]) -> None:
-        """Until one of these processes ends, `LOOK_S` at most: a lock may change hands otherwise."""
-        if self._stopping.wait(LOOK_AGAIN_S):
-            return
-        watched: list[int] = []
-        poll = select.poll()
-        try:
-            for pid in pids:
-                try:
-                    watched.append(os.pidfd_open(pid))
-                except (OSError, AttributeError):  # it has just ended, or this system has no such thing
-                    continue
-                poll.register(watched[-1], select.POLLIN)
-            if watched:
-                poll.poll(LOOK_S * 1000)
-            else:
-                self._stopping.wait(LOOK_S / 5)
-        finally:
-            for descriptor in watched:
-                os.close(descriptor)
 
     def stop(self) -> None:
         """Stops serving, closes every log cleanly, and lets go of the directory; or takes no slot any more."""

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any
 
-from rayqueue.actors.deployment import handles, lifecycle, ray_session, rolling, survey
+from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
+from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.options import ClusterOverview
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
@@ -55,7 +56,7 @@ class Cluster:
         self.name = overview.options.name
         self.cluster_id = overview.metadata.cluster_id
         self.bootstrap_servers = overview.bootstrap_servers
-        self.token = overview.token
+        self.token = overview.options.token
         self.data_dir = overview.options.data_dir
 
     def __repr__(self) -> str:
@@ -108,20 +109,20 @@ def start(
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
         RequestTimeout: A process did not become ready in time. An existing cluster continues to start.
     """
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
         raise ConfigError(f"brokers must be a positive integer, or None for one broker on every node, not {brokers!r}.")
     parsed = None if config is None else BrokerConfig.parse(config)
     if parsed is not None:
         check_cluster_config(parsed)
-    begun = ray_session.attach_or_begin(stay)
+    started_ray = ray_session.attach_or_start(stay)
     level = os.environ.get("RAYQUEUE_LOG", "INFO")
     directory = None if data_dir is None else os.fspath(data_dir)
     try:
-        return Cluster(lifecycle.bring_up(name, brokers, directory, parsed, level))
+        return Cluster(lifecycle.start_cluster(name, brokers, directory, parsed, level))
     except BaseException:
-        if begun and not handles.clusters():  # others may have found this Ray meanwhile and use it
-            ray_session.end_if_begun()
+        if started_ray and not ray_actors.cluster_names():  # Another cluster may be using this Ray by now.
+            ray_session.stop_if_started()
         raise
 
 
@@ -131,7 +132,7 @@ def connect(name: str = DEFAULT_NAME) -> Cluster:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     ray_session.attach()
     return Cluster(lifecycle.overview(name))
 
@@ -142,9 +143,9 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     with ray_session.attached():
-        return with_groups(survey.survey(name), {"cluster": name})
+        return with_groups(collect_status(name), {"cluster": name})
 
 
 def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: float = 600.0) -> list[int]:
@@ -167,11 +168,11 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
         RequestTimeout: The cluster did not become healthy in time. The remaining brokers were not restarted.
     """
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     with ray_session.attached():
-        done = rolling.restart_in_order(name, brokers, timeout_s)
+        done = lifecycle.rolling_restart(name, brokers, timeout_s)
         found = lifecycle.overview(name)
-    with AdminClient(bootstrap_servers=found.bootstrap_servers, token=found.token) as admin:
+    with AdminClient(bootstrap_servers=found.bootstrap_servers, token=found.options.token) as admin:
         admin.elect_leaders()
     return done
 
@@ -187,12 +188,12 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
     Raises:
         StorageError: A process did not exit.
     """
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     if not ray_session.try_attach():
         return False
-    ran = lifecycle.take_down(name)
-    if not handles.clusters():
-        ray_session.end_if_begun()
+    ran = lifecycle.shut_down_cluster(name)
+    if not ray_actors.cluster_names():
+        ray_session.stop_if_started()
     return ran
 
 
@@ -202,7 +203,7 @@ def resolve_bootstrap(cluster: str) -> tuple[str, str | None]:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    handles.check_cluster_name(cluster)
+    ray_actors.check_cluster_name(cluster)
     with ray_session.attached():
         found = lifecycle.overview(cluster)
-        return found.bootstrap_servers, found.token
+        return found.bootstrap_servers, found.options.token

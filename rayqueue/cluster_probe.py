@@ -66,10 +66,10 @@ def probe_ray() -> RayProbe:
 
 def _probe_nodes(ray: Any, alive: list[dict[str, Any]]) -> list[NodeProbe]:
     """Asks all at once. They look where this process has found rayqueue, too, as `start` has them do."""
-    from rayqueue.actors.deployment.nodes import answered, default_python_path, run_on
+    from rayqueue.actors.deployment.nodes import finished, package_path, run_on_node
 
-    asked = {node["NodeID"]: run_on(node["NodeID"], default_python_path(), _probe_function()) for node in alive}
-    answered(asked, PROBE_TIMEOUT_S)
+    asked = {node["NodeID"]: run_on_node(node["NodeID"], package_path(), _probe_function()) for node in alive}
+    finished(asked, PROBE_TIMEOUT_S)
     return [_outcome(ray, node, asked[node["NodeID"]]) for node in alive]
 
 
@@ -88,7 +88,10 @@ def _probe_function() -> Callable[[], tuple[str | None, str, str]]:
         import platform
 
         try:
-            import rayqueue.actors.deployment.handles  # and with it all that the actors need
+            import rayqueue.actors.coordinator
+            import rayqueue.actors.deployment.ray_actors
+            import rayqueue.actors.group_coordinator
+            import rayqueue.actors.partition_replica
         except Exception as error:  # the finding
             return None, platform.python_version(), f"{type(error).__name__}: {error}"
         return rayqueue.__version__, platform.python_version(), ""

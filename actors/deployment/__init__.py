@@ -1,1 +1,1 @@
-"""Where and how the processes run on Ray. Nothing else of the actors knows it."""
+"""Runs the actors on Ray: placement, starting, stopping and status. No other part of the server imports Ray."""

@@ -1,32 +1,23 @@
-"""Bringing a cluster up on the connected Ray, and taking it down: what `rayqueue.start` and `shutdown` do there."""
+"""Starts, restarts and shuts down a cluster on the connected Ray cluster. `rayqueue.cluster` is the public interface."""
 
 from __future__ import annotations
 
 import logging
 import os
 import time
-from functools import partial
+from collections import Counter
+from collections.abc import Iterable
 from typing import Any
 
 import ray
-import ray._private.state
-import ray.exceptions
-import ray.util
 
-from rayqueue.actors.deployment import handles
-from rayqueue.actors.deployment.nodes import (
-    NodeReport,
-    alive_nodes,
-    check_versions,
-    cluster_on_disk,
-    default_python_path,
-    probe,
-    wait_gone,
-)
-from rayqueue.actors.deployment.placer import addresses, is_loopback
-from rayqueue.actors.names import broker_name, coordinator_number, is_coordinator, is_group_coordinator, is_replica
-from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, Logging, ProcessReport
+from rayqueue.actors.data_files import new_token
+from rayqueue.actors.deployment import nodes, ray_actors
+from rayqueue.actors.deployment.nodes import NodeReport
+from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
+from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, ProcessReport, broker_name, coordinator_name
 from rayqueue.config.broker import BrokerConfig, default_data_dir
+from rayqueue.coordination.placement import UNRESPONSIVE_MS
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -34,339 +25,377 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
     StorageError,
-    from_wire,
+    from_code,
 )
 
 log = logging.getLogger(__name__)
 
+POLL_INTERVAL_S = 0.05
 START_TIMEOUT_S = 90.0
-POLL_S = 0.05
-ASK_S = 2.0
-# Within this a coordinator that is active says so.
-ACTIVE_TIMEOUT_S = 2.0
-# A lock or a port may be held by a process that is just being ended; after this it is somebody else's.
-PATIENCE_S = 15.0
-REPORT_TIMEOUT_S = 3.0
+# The limit for one attempt to get the overview. The active coordinator may hang and be replaced in the meantime.
+OVERVIEW_ATTEMPT_S = 2.0
+# An exiting process releases its lock and its port within this time. After that, another program is using them.
+MAX_WAITING_S = 15.0
+CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
-GONE_TIMEOUT_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 
 
-def overview(name: str, timeout_s: float = handles.CALL_TIMEOUT_S) -> ClusterOverview:
-    """What the active coordinator says; when none is active at the moment, the next one is waited for.
+def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> ClusterOverview:
+    """Returns the active coordinator's overview, waiting for an election if necessary.
 
     Raises:
-        ClusterNotRunning: there is none. BrokerNotAvailable, RequestTimeout: none answers.
+        ClusterNotRunning: The cluster has no coordinator.
+        BrokerNotAvailable: No active coordinator responded in time.
     """
     deadline = time.monotonic() + timeout_s
-    while True:
-        found = handles.coordinators(name)
-        if not found:
-            others = ", ".join(map(repr, handles.clusters()))
-            command = "rayqueue start" if name == "default" else f"rayqueue start --name {name}"
-            raise ClusterNotRunning(
-                f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
-                + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
-                + f"To start it, call rayqueue.start({'' if name == 'default' else repr(name)}) or run '{command}'. "
-                "To restore existing data, use the same data directory as before."
-            )
-        # Not all of the time at once: the active one may hang, and be replaced meanwhile.
-        left = min(ASK_S, max(0.1, deadline - time.monotonic()))
+    while coordinators := ray_actors.find_all(name, "coordinator"):
         try:
-            answer: ClusterOverview = handles.ask_any(list(found.values()), "overview_if_active", left)
-            return answer
+            attempt_s = min(OVERVIEW_ATTEMPT_S, max(0.1, deadline - time.monotonic()))
+            return ray_actors.first_overview(list(coordinators.values()), attempt_s)
         except BrokerNotAvailable:
             if time.monotonic() >= deadline:
                 raise
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
+    others = ", ".join(map(repr, ray_actors.cluster_names()))
+    argument, option = ("", "") if name == "default" else (repr(name), f" --name {name}")
+    raise ClusterNotRunning(
+        f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
+        + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
+        + f"To start it, call rayqueue.start({argument}) or run 'rayqueue start{option}'. "
+        "To restore existing data, use the same data directory as before."
+    )
 
 
-# --- up ---------------------------------------------------------------------------------------------------------------
+def _call_coordinators(name: str, method: str, *args: Any) -> None:
+    """Calls every coordinator, because any of them can become active next."""
+    coordinators = ray_actors.find_all(name, "coordinator")
+    ray_actors.call_all(coordinators, method, *args, timeout_s=REPORT_TIMEOUT_S, level=logging.WARNING)
 
 
-def bring_up(
+# Starting
+
+
+def start_cluster(
     name: str, brokers: int | None, data_dir: str | None, config: BrokerConfig | None, log_level: str
 ) -> ClusterOverview:
-    """Starts what is missing of a cluster and waits until all of it serves; see `rayqueue.start`.
+    """Starts the missing actors of a cluster and waits until all of them are ready. See `rayqueue.start`.
 
-    Several may do so at once: Ray lets one of them create the first coordinator, the others join what that one started.
-    What fails is taken down only by the call that created it: to the others it is somebody else's cluster. What has
-    data is left to come up as far as it can.
+    Concurrent calls are safe. Ray lets one of them create the first coordinator, and the others join that cluster. Only
+    the call that created the cluster shuts it down after a failure.
     """
-    handles.check_cluster_name(name)
-    created, fresh = None, False
+    created, is_new = None, False
     if not _is_active(name):
-        plans, nodes = _prepare(name, brokers, data_dir, config or BrokerConfig.parse(), log_level)
-        fresh = plans[0].cluster_id == ""
-        log.info("%s in %s...", "Creating a new cluster" if fresh else "Loading the existing data", plans[0].data_dir)
-        started = [handles.start_coordinator(options, nodes) for options in plans]
-        created = started[0]
-    first = created if created is not None else next(iter(handles.coordinators(name).values()), None)
-    is_led = False
+        plans, reports = _plan_coordinators(name, brokers, data_dir, config or BrokerConfig.parse(), log_level)
+        is_new = not plans[0].cluster_id
+        log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
+        created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
+    first = created if created is not None else next(iter(ray_actors.find_all(name, "coordinator").values()), None)
+    has_controller = False
     try:
-        _wait_coordinator(name, first, fresh)
-        if fresh:
-            _form(name, first)
+        _wait_for_coordinator(name, first, is_new)
+        # A caller that joins also formats, because the creator may have died before it could.
+        if is_new and (len(ray_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
+            ray_actors.call(first, "format", timeout_s=START_TIMEOUT_S)
         if created is None:
-            _check_same(overview(name, START_TIMEOUT_S), name, data_dir, config)
-            _tell_all(name, "want_brokers", brokers)
-        is_led = True
+            _check_same_settings(overview(name, START_TIMEOUT_S).options, data_dir, config)
+            _call_coordinators(name, "request_brokers", brokers)
+        has_controller = True
         log.info("Waiting for the brokers...")
-        return _wait_ready(name, first)
+        return _wait_until_ready(name, first)
     except BaseException as error:
-        # A cluster with data is not taken down for these errors: one that needs longer (long logs, a busy machine)
-        # would never be up again, nor would one with a single broker whose disk is full or broken.
-        passes = isinstance(error, RequestTimeout) or (is_led and isinstance(error, RayQueueError))
-        if passes and not fresh and not isinstance(error, ClusterNotRunning):
-            raise type(error)(f"{error}. The other processes keep starting. See 'rayqueue status'.") from error
-        if created is not None and created in handles.coordinators(name).values():
-            take_down(name)
+        # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.
+        may_recover = isinstance(error, RequestTimeout) or (has_controller and isinstance(error, RayQueueError))
+        if may_recover and not is_new and not isinstance(error, ClusterNotRunning):
+            message = f"{str(error).rstrip('.')}. The other processes keep starting. See 'rayqueue status'."
+            raise type(error)(message) from error
+        if created is not None and created in ray_actors.find_all(name, "coordinator").values():
+            shut_down_cluster(name)
         raise
 
 
 def _is_active(name: str) -> bool:
-    """Whether the cluster runs, with a coordinator that is active."""
     try:
-        return bool(overview(name, ACTIVE_TIMEOUT_S).metadata.cluster_id)
-    except (ClusterNotRunning, BrokerNotAvailable, RequestTimeout) as error:
+        return bool(overview(name, OVERVIEW_ATTEMPT_S).metadata.cluster_id)
+    except (ClusterNotRunning, BrokerNotAvailable) as error:
         log.debug("Found no active cluster to join: %s", error)
         return False
 
 
-def _form(name: str, first: Any) -> None:
-    """Makes an empty directory a cluster's; whoever started it may have died before it could. Nothing of a cluster lies
-    on any disk, so a coordinator beside this one can only have been started by it."""
-    if len(handles.coordinators(name)) == 1 or not _is_active(name):
-        handles.ask(first, "format", timeout_s=START_TIMEOUT_S)
+def _check_same_settings(running: CoordinatorOptions, data_dir: str | None, config: BrokerConfig | None) -> None:
+    """Raises `ConfigError` if the running cluster would ignore one of the caller's arguments."""
+    name, advice = running.name, "Shut it down first, or choose another cluster name."
+    if data_dir is not None and _normalize_data_dir(data_dir) != running.requested_data_dir:
+        current = running.requested_data_dir
+        raise ConfigError(f"Cluster {name!r} is already running in {current}, not {data_dir}. {advice}")
+    if config is not None and (names := config.differing(running.config)):
+        raise ConfigError(f"Cluster {name!r} is running with different settings ({', '.join(names)}). {advice}")
 
 
-def _tell_all(name: str, method: str, *args: Any) -> None:
-    """Tells every coordinator: any of them may be the active one next."""
-    for actor, handle in handles.coordinators(name).items():
-        _try(lambda handle=handle: handles.ask(handle, method, *args, timeout_s=REPORT_TIMEOUT_S), actor)
-
-
-def _check_same(running: ClusterOverview, name: str, data_dir: str | None, config: BrokerConfig | None) -> None:
-    """What is asked for must be what runs: a setting that is passed over would be a lie."""
-    stop_first = "Shut it down first, or choose another cluster name."
-    if data_dir is not None and _asked(data_dir) != running.options.asked_data_dir:
-        current = running.options.asked_data_dir
-        raise ConfigError(f"Cluster {name!r} is already running in {current}, not {data_dir}. {stop_first}")
-    if config is not None and (names := config.differing(running.options.config)):
-        raise ConfigError(f"Cluster {name!r} is running with different settings ({', '.join(names)}). {stop_first}")
-
-
-def _asked(data_dir: str) -> str:
-    """A data directory as nodes are told of it: `~` is for each of them to resolve."""
+def _normalize_data_dir(data_dir: str) -> str:
+    """Makes a path absolute, unless it starts with `~`, which each node expands itself."""
     return data_dir if data_dir.startswith("~") else os.path.abspath(data_dir)
 
 
-def _prepare(
+def _plan_coordinators(
     name: str, brokers: int | None, data_dir: str | None, config: BrokerConfig, log_level: str
 ) -> tuple[list[CoordinatorOptions], list[NodeReport]]:
-    """The options of the coordinators that there should be at first, and all nodes: one for each copy of the metadata
-    that lies on a disk; of a new cluster, the one that founds it."""
-    chosen = data_dir or default_data_dir(name, os.environ)
-    chosen = _asked(chosen)
-    reports, python_path = _look_at_nodes(chosen)
-    check_versions(reports)
-    cluster_id, copies = cluster_on_disk(reports, python_path)
-    here = ray.get_runtime_context().get_node_id()
-    mine = next((report for report in reports if report.node_id == here), reports[0])
-    loopback = is_loopback(config.listen_host, {report.address for report in reports})
-    plans = []
-    for coordinator_id, home in sorted(copies.items()) or [(0, mine)]:
-        listen, advertised = addresses(loopback, config.listen_host, config.advertised_host, home.address)
-        plans.append(
-            CoordinatorOptions(
-                name=name,
-                coordinator_id=coordinator_id,
-                cluster_id=cluster_id,
-                data_dir=home.data_dir,
-                asked_data_dir=chosen,
-                listen_host=listen,
-                advertised_host=advertised,
-                config=config,
-                brokers=brokers,
-                needs_token=not loopback or config.token is not None,
-                loopback=loopback,
-                node_id=home.node_id,
-                logging=Logging.of(home.data_dir, f"coordinator-{coordinator_id}", log_level),
-                python_path=python_path,
-            )
+    """Returns the options of the initial coordinators, and the reports of all nodes.
+
+    An existing cluster gets one coordinator for each replica of its metadata. A new one gets a single coordinator.
+    """
+    requested_data_dir = _normalize_data_dir(data_dir or default_data_dir(name, os.environ))
+    reports, python_path = nodes.probe_all(requested_data_dir)
+    for report in reports:
+        nodes.check_version(report)
+    cluster_id, placement = nodes.find_existing_cluster(reports, python_path)
+    if not placement:
+        own_node_id = ray.get_runtime_context().get_node_id()
+        placement = {0: next((report for report in reports if report.node_id == own_node_id), reports[0])}
+    loopback = nodes.is_loopback(config.listen_host, [report.address for report in reports])
+    # The tokens are chosen here, so that all coordinators agree even if one of them has lost its files.
+    token = config.token or (None if loopback else _stored_or_new_token(report.token for report in reports))
+    member_token = _stored_or_new_token(report.member_token for report in reports)
+    if token == member_token:
+        raise ConfigError("The setting token must differ from the cluster's member token, which is not for clients.")
+    plans = [
+        CoordinatorOptions(
+            name=name,
+            cluster_id=cluster_id,
+            config=config,
+            token=token,
+            member_token=member_token,
+            log_level=log_level,
+            python_path=python_path,
+            coordinator_id=coordinator_id,
+            requested_data_dir=requested_data_dir,
+            brokers=brokers,
+            loopback=loopback,
+            **nodes.node_options(node, config, loopback),
         )
+        for coordinator_id, node in sorted(placement.items())
+    ]
     return plans, reports
 
 
-def _look_at_nodes(data_dir: str) -> tuple[list[NodeReport], str]:
-    """Reports of all nodes, and the directory with rayqueue for workers that find none or another one by themselves."""
-    nodes = alive_nodes()
-    reports = probe(nodes, data_dir, "")
-    here = ray.util.get_node_ip_address()
-    mine = default_python_path()
-    if all(report.found_in == mine for report in reports if report.address == here):
-        return reports, ""
-    return probe(nodes, data_dir, mine), mine
+def _stored_or_new_token(stored: Iterable[str]) -> str:
+    counts = Counter(filter(None, stored))
+    return counts.most_common(1)[0][0] if counts else new_token()
 
 
-def _wait_coordinator(name: str, first: Any | None, fresh: bool) -> None:
-    """Waits until a coordinator is active; or, of a cluster that is to be made, until the first one could be.
+class _StartMonitor:
+    """Turns the reports of starting actors into errors."""
 
-    Raises:
-        RayQueueError: what keeps all of them from it, when that does not pass.
-        ClusterNotRunning: another call took them down meanwhile.
-    """
-    deadline = time.monotonic() + START_TIMEOUT_S
-    patience: dict[str, float | None] = {}
-    while True:
-        _check_there(name, first)
-        coordinators = handles.coordinators(name)
-        reports = {actor: _report(handle) for actor, handle in coordinators.items()}
-        there = {actor: report for actor, report in reports.items() if report is not None}
-        standing = {report.standing for report in there.values()}
-        if "active" in standing or (fresh and standing == {"empty"}):
-            return
-        where = {coordinator_number(actor): (one.host, one.port) for actor, one in there.items() if one.port}
-        # All of them may have moved, with their nodes; then none can tell the others. Said each time: one that was
-        # restarted has forgotten it, and one that was behind may have read an older address in the log since.
-        for actor in (actor for actor, one in there.items() if one.port):
-            _try(partial(handles.ask, coordinators[actor], "meet", where, timeout_s=REPORT_TIMEOUT_S), actor)
-        problems: list[RayQueueError] = []
-        for actor, report in there.items():
-            try:
-                patience[actor] = _check_report(report, "the coordinator", patience.get(actor))
-            except RayQueueError as error:
-                problems.append(error)
-        if problems and len(problems) == len(there):
-            raise problems[0]
-        if time.monotonic() > deadline:
-            said = "; ".join(report.problem for report in there.values() if report.problem)
-            raise RequestTimeout(f"No coordinator is active after {START_TIMEOUT_S:g} s: {said or 'no response'}")
-        time.sleep(POLL_S)
+    def __init__(self) -> None:
+        self._waiting_since: dict[str, float] = {}
+
+    def error(self, actor: str, report: ProcessReport) -> RayQueueError | None:
+        """Returns an error if the actor has failed, or has been waiting for too long."""
+        now = time.monotonic()
+        if report.state != "waiting":
+            self._waiting_since.pop(actor, None)
+        is_stuck = report.state == "waiting" and now - self._waiting_since.setdefault(actor, now) > MAX_WAITING_S
+        if is_stuck or report.state == "failed":
+            return from_code(report.error, f"Failed to start {actor}: {report.problem}")
+        return None
 
 
-def _check_there(name: str, handle: Any | None) -> None:
-    """Raises ClusterNotRunning when the coordinator is not there any more: it was taken down for good."""
-    if handle is None or handle not in handles.coordinators(name).values():
+def _existing_coordinators(name: str, first: Any | None) -> dict[str, Any]:
+    """Returns the handles of the coordinators, or raises `ClusterNotRunning` if `first` has been shut down."""
+    coordinators = ray_actors.find_all(name, "coordinator")
+    if first is None or first not in coordinators.values():
         raise ClusterNotRunning(f"Cluster {name!r} was shut down while it was starting. Start it again.")
+    return coordinators
 
 
-def _check_report(report: ProcessReport, what: str, patience: float | None) -> float | None:
-    """Raises what a process that is not running suffers from; gives the time until which it may wait for something."""
-    where = f"Failed to start {what}: {report.problem}"
-    if report.state == "failed":
-        raise from_wire(report.error, where)
-    if report.state != "waiting":
-        return None
-    patience = patience or time.monotonic() + PATIENCE_S
-    if time.monotonic() > patience:
-        raise from_wire(report.error, where)
-    return patience
-
-
-def _report(handle: Any) -> ProcessReport | None:
-    try:
-        report: ProcessReport = handles.ask(handle, "report", timeout_s=REPORT_TIMEOUT_S)
-        return report
-    except (BrokerNotAvailable, RequestTimeout) as error:
-        log.debug("Failed to get a report from an actor: %s", error)
-        return None
-
-
-def _wait_ready(name: str, coordinator: Any) -> ClusterOverview:
-    """Waits until all brokers and replica actors serve.
-
-    Raises:
-        RayQueueError: what keeps one of them from it, when that does not pass.
-        ClusterNotRunning: another call took it down meanwhile.
-    """
-    deadline = time.monotonic() + START_TIMEOUT_S
-    patience: dict[str, float | None] = {}
+def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
+    """Waits until a coordinator is active, or until the first coordinator of a new cluster can be formatted."""
+    deadline, monitor = time.monotonic() + START_TIMEOUT_S, _StartMonitor()
     while True:
-        _check_there(name, coordinator)
-        seen = overview(name, START_TIMEOUT_S)
-        missing = seen.missing or _starting(name, seen)
-        if not missing:
-            return seen
-        for what in missing:
-            handle = handles.find(what)
-            report = None if handle is None else _report(handle)
-            if report is not None:
-                patience[what] = _check_report(report, what, patience.get(what))
+        coordinators = _existing_coordinators(name, first)
+        reports = ray_actors.reports(coordinators)
+        standings = {report.standing for report in reports.values()}
+        if "active" in standings or (is_new and standings == {"empty"}):
+            return
+        # If all coordinators have moved, they cannot find each other. The call is repeated, because a coordinator can
+        # restart, or read an older address from its log.
+        listening = {actor: report for actor, report in reports.items() if report.port}
+        addresses = {ActorName.parse(actor).member_id: (one.host, one.port) for actor, one in listening.items()}
+        handles = {actor: coordinators[actor] for actor in listening}
+        ray_actors.call_all(handles, "introduce", addresses, timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
+        errors = [error for actor, report in reports.items() if (error := monitor.error(actor, report))]
+        if errors and len(errors) == len(reports):
+            raise errors[0]
         if time.monotonic() > deadline:
-            listed = "; ".join(f"{what} {why}" for what, why in missing.items())
-            raise RequestTimeout(f"Cluster {name!r} is not ready after {START_TIMEOUT_S:g} s: {listed}")
-        time.sleep(POLL_S)
+            problems = " ".join(report.problem for report in reports.values() if report.problem)
+            raise RequestTimeout(f"No coordinator is active after {START_TIMEOUT_S:g} s. {problems}".strip())
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _starting(name: str, seen: ClusterOverview) -> dict[str, str]:
-    """Brokers that the coordinator has met and that do not serve yet: of the last steps only they know."""
-    found = {what: handles.find(what) for what in (broker_name(name, one.broker_id) for one in seen.brokers)}
-    reports = {what: _report(handle) for what, handle in found.items() if handle is not None}
-    return {what: "is starting" for what, one in reports.items() if one is not None and one.state == "starting"}
+def _wait_until_ready(name: str, first: Any) -> ClusterOverview:
+    """Waits until all brokers and their actors are ready."""
+    deadline, monitor = time.monotonic() + START_TIMEOUT_S, _StartMonitor()
+    while True:
+        _existing_coordinators(name, first)
+        cluster = overview(name, START_TIMEOUT_S)
+        # A broker has a session before it has finished starting, so only the broker knows when it is ready.
+        actors = cluster.missing or [broker_name(name, broker.broker_id) for broker in cluster.brokers]
+        reports = ray_actors.reports(ray_actors.find_each(actors))
+        starting = {actor: "is starting" for actor, report in reports.items() if report.state == "starting"}
+        missing = cluster.missing or starting
+        if not missing:
+            return cluster
+        for actor in missing.keys() & reports.keys():
+            if error := monitor.error(actor, reports[actor]):
+                raise error
+        if time.monotonic() > deadline:
+            reasons = "; ".join(f"{actor} {reason}" for actor, reason in missing.items())
+            raise RequestTimeout(f"Cluster {name!r} is not ready after {START_TIMEOUT_S:g} s: {reasons}")
+        time.sleep(POLL_INTERVAL_S)
 
 
-# --- down -------------------------------------------------------------------------------------------------------------
+# Shutting down
 
 
-def take_down(name: str) -> bool:
-    """Stops all actors of a cluster, cleanly where they answer, and waits until their processes are gone.
-
-    Returns whether there were any.
+def shut_down_cluster(name: str) -> bool:
+    """Stops all actors of a cluster and waits until their processes have exited. Returns whether there were any.
 
     Raises:
-        StorageError: a process does not end.
+        StorageError: A process did not exit.
     """
-    _tell_all(name, "stop_placing")
-    names = handles.actor_names(name)
-    if not names:
+    _call_coordinators(name, "stop_placing")
+    if not ray_actors.actor_names(name):
         return False
-    pids = _processes(set(names))
-    # First the coordinators stop: they would start brokers again, and elect other leaders as one replica actor ends
-    # after the other. Then the brokers: they would start the processes beside them again. Then the group coordinators,
-    # which write to the replica actors, then those, to end their logs cleanly.
-    # The coordinators' actors end last: as long as they are there the cluster counts as running.
-    stopped = _stop([n for n in names if is_coordinator(n)], pids)
-    beside = (is_group_coordinator, is_replica)
-    _end(_stop([n for n in names if not any(kind(n) for kind in (is_coordinator, *beside))], pids))
-    names = handles.actor_names(name)  # anew: a broker may have been starting one beside it
-    for kind in beside:
-        _end(_stop([n for n in names if kind(n)], pids))
-    _end(stopped)
-    left = wait_gone(pids, GONE_TIMEOUT_S)
-    if left:
-        raise StorageError(f"Processes {', '.join(map(str, left))} of cluster {name!r} did not exit. Kill them.")
+    processes = ray_actors.actor_pids(name)
+    # The coordinators stop first, so that they do not elect new leaders during the shutdown. They are killed last,
+    # because the cluster counts as running while they exist.
+    coordinators = ray_actors.find_all(name, "coordinator")
+    _stop(coordinators)
+    # Brokers would restart the other actors, and group coordinators write to replica actors.
+    for role in ("broker", "groups", "replica"):
+        handles = ray_actors.find_all(name, role)
+        _stop(handles)
+        processes |= ray_actors.actor_pids(name)  # An actor that has just started had no pid before.
+        for handle in handles.values():
+            ray_actors.kill(handle)
+    for handle in coordinators.values():
+        ray_actors.kill(handle)
+    if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
+        raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
     return True
 
 
-def _stop(names: list[str], pids: dict[str, list[int]]) -> list[Any]:
-    """Has actors stop, all at once; gives their handles, and adds to the processes that are to end, by node."""
-    found = {name: handle for name in names if (handle := handles.find(name)) is not None}
-    stopping = {name: handle.stop.remote() for name, handle in found.items()}
-    for name, reference in stopping.items():
-        _try(lambda reference=reference: ray.get(reference, timeout=STOP_TIMEOUT_S), name)  # type: ignore[misc]
-    # One that had just been started was in the cluster already, and not yet in what Ray says of its processes.
-    for node_id, some in _processes(set(names)).items():
-        pids[node_id] = [*{*pids.get(node_id, []), *some}]
-    return list(found.values())
+def _stop(handles: dict[str, Any]) -> None:
+    """Stops actors cleanly and concurrently. The caller kills them afterwards, whether or not they responded."""
+    ray_actors.call_all(handles, "stop", timeout_s=STOP_TIMEOUT_S, level=logging.WARNING)
 
 
-def _end(found: list[Any]) -> None:
-    for handle in found:
-        handles.end(handle)
+# Rolling restart
 
 
-def _try(call: Any, what: str) -> None:
-    """A call to an actor that may be dead or hang: then it is ended without having been asked."""
+def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: float) -> list[int]:
+    """Restarts brokers one at a time. If `broker_ids` is None, it restarts all brokers and then the coordinators.
+
+    Args:
+        name: The name of the cluster.
+        broker_ids: The brokers to restart.
+        timeout_s: The maximum time for the cluster to become healthy, before each step and at the end.
+
+    Returns:
+        The ids of the restarted brokers.
+
+    Raises:
+        ConfigError: A broker does not exist.
+        RequestTimeout: The cluster did not become healthy. The remaining actors were not restarted.
+    """
+    existing = sorted(broker.broker_id for broker in _wait_until_healthy(name, timeout_s).brokers)
+    chosen = existing if broker_ids is None else list(dict.fromkeys(broker_ids))
+    if unknown := [broker_id for broker_id in chosen if broker_id not in existing]:
+        raise ConfigError(f"Broker {unknown[0]} does not exist. The brokers are {', '.join(map(str, existing))}.")
+    for broker_id in chosen:
+        incarnations = {one.broker_id: one.incarnation for one in _wait_until_healthy(name, timeout_s).brokers}
+        log.info("Restarting broker %d...", broker_id)
+        _remove_broker(name, broker_id)
+        _wait_until_healthy(name, timeout_s, replaced=incarnations[broker_id])
+    if broker_ids is None:
+        active = coordinator_name(name, overview(name).options.coordinator_id)
+        # The active coordinator is last, so that there is only one election.
+        for actor in sorted(ray_actors.find_all(name, "coordinator"), key=lambda actor: actor == active):
+            log.info("Restarting %s...", actor)
+            _restart_coordinator(actor, timeout_s)
+            _wait_until_healthy(name, timeout_s)
+    return chosen
+
+
+def _remove_broker(name: str, broker_id: int) -> None:
+    """Moves a broker's leaders away and kills its actors. The placer then starts the broker again."""
+    broker = broker_name(name, broker_id)
+    handles = ray_actors.find_each(one for one in ray_actors.actor_names(name) if f"{one}/".startswith(f"{broker}/"))
+    if broker not in handles:
+        raise BrokerNotAvailable(f"Broker {broker_id} is not running. Run 'rayqueue status' for details.")
+    # The broker stops first, because it would restart the others. The standbys are next, because they would take over.
+    without_slot = {actor for actor, report in ray_actors.reports(handles).items() if report.slot < 0}
+    order = sorted(handles, key=lambda actor: (actor != broker, actor not in without_slot))
+    timeout_s = CONTROLLED_SHUTDOWN_TIMEOUT_S
+    if remaining := ray_actors.call(handles[broker], "controlled_shutdown", timeout_s, timeout_s=2 * timeout_s):
+        log.warning(
+            "%d partitions have no other in-sync replica and are offline until broker %d restarts", remaining, broker_id
+        )
     try:
-        call()
-    except (RayQueueError, ray.exceptions.RayError) as error:
-        log.warning("Failed to call %s: %s", what, str(error).splitlines()[0])
+        for actor in order:
+            _stop({actor: handles[actor]})
+    finally:
+        # This also runs after Ctrl-C, because a stopped actor is not replaced while it keeps its name. The broker's
+        # name is released last, so that its successor does not find the old actors.
+        for actor in reversed(order):
+            ray_actors.kill(handles[actor])
 
 
-def _processes(names: set[str]) -> dict[str, list[int]]:
-    """Node id → pids of these actors, also of such as do not answer."""
-    found: dict[str, list[int]] = {}
-    for actor in ray._private.state.actors().values():
-        if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD":
-            found.setdefault(actor["Address"]["NodeID"], []).append(actor["Pid"])
-    return found
+def _restart_coordinator(actor: str, timeout_s: float) -> None:
+    handles = ray_actors.find_each([actor])
+    if not handles:
+        return
+    before = ray_actors.reports(handles).get(actor)
+    try:
+        _stop(handles)
+    finally:  # After Ctrl-C, the coordinator must not remain stopped.
+        ray_actors.kill(handles[actor], restart=True)
+    deadline = time.monotonic() + timeout_s
+    while True:
+        report = ray_actors.reports(handles).get(actor)
+        if report and report.state == "running" and (before is None or report.incarnation != before.incarnation):
+            return
+        if time.monotonic() > deadline:
+            raise RequestTimeout(f"{actor} did not restart within {timeout_s:g} s.")
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _wait_until_healthy(name: str, timeout_s: float, replaced: str = "") -> ClusterOverview:
+    """Waits until all actors are ready, all replicas are in sync, and no broker has the incarnation `replaced`."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            cluster = overview(name)
+            if not (problems := _health_problems(cluster, replaced)):
+                return cluster
+        except BrokerNotAvailable as error:
+            problems = [str(error)]
+        if time.monotonic() > deadline:
+            raise RequestTimeout(f"Cluster {name!r} is not in sync after {timeout_s:g} s: {'; '.join(problems[:5])}")
+        time.sleep(2 * POLL_INTERVAL_S)
+
+
+def _health_problems(cluster: ClusterOverview, replaced: str) -> list[str]:
+    return [
+        *(f"broker {one.broker_id} has not restarted yet" for one in cluster.brokers if one.incarnation == replaced),
+        *(f"broker {one.broker_id} is down" for one in cluster.metadata.brokers if not one.alive),
+        *(f"{actor} {reason}" for actor, reason in cluster.missing.items()),
+        # While one voter is missing, stopping another one could cost the majority.
+        *cluster.quorum.unresponsive_voters(UNRESPONSIVE_MS),
+        *(
+            f"{topic.name}-{partition.partition} has {partition.isr} of {partition.replicas} in sync"
+            for topic in cluster.metadata.topics
+            for partition in topic.partitions
+            if partition.under_replicated
+        ),
+    ]

@@ -1,291 +1,317 @@
-"""What lies on the nodes of the Ray cluster: asked by small tasks, one a node.
+"""Inspects the nodes of the Ray cluster with one small task per node.
 
-The functions that run there are pickled by value and import rayqueue themselves, if at all, so that a node without it
-(or with another version) can say so.
+The tasks are nested functions, so Ray pickles them by value. A node that lacks rayqueue can therefore report that.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
-import msgspec
 import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
-from rayqueue.actors.coordination.metadata_copies import Copy, choose
-from rayqueue.actors.deployment.ray_environment import runtime_env
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, StorageError
 
 log = logging.getLogger(__name__)
 
 PROBE_TIMEOUT_S = 60.0
 
+LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
+WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 
-class NodeReport(msgspec.Struct):
-    """A live node.
+
+@dataclass(frozen=True)
+class NodeReport:
+    """The result of probing a node.
 
     Attributes:
-        node_id, address: Ray's. version: of rayqueue there, "" for none; found_in: the directory with it; detail: what
-            is wrong with it.
-        data_dir: as it is on that node (absolute). cpus: of the machine.
-        coordinators: coordinator id → cluster id of the copies of the metadata log that lie there ("": not known).
-        directories: coordinator id → directory id of the same.
-        brokers: broker id → cluster id of the directories that lie there.
+        node_id: The id of the Ray node.
+        address: Its IP address.
+        version: Its version of rayqueue, or "" if it has none.
+        package_path: The directory from which it imported rayqueue.
+        import_error: The reason why the import failed.
+        data_dir: The absolute path of the data directory on the node.
+        cpus: The number of cores.
+        workers_are_niced: Whether Ray gives its workers a low CPU priority.
+        cluster_ids: The clusters that have data in the directory.
+        brokers: The cluster id of each broker directory, by broker id.
+        coordinators: The directory id of each coordinator directory, by coordinator id.
+        token: The stored client token, or "".
+        member_token: The stored member token, or "".
     """
 
     node_id: str
     address: str
     version: str = ""
-    found_in: str = ""
-    detail: str = ""
+    package_path: str = ""
+    import_error: str = ""
     data_dir: str = ""
     cpus: int = 1
-    coordinators: dict[int, str] = {}
-    directories: dict[int, str] = {}
-    brokers: dict[int, str] = {}
+    workers_are_niced: bool = False
+    cluster_ids: frozenset[str] = frozenset()
+    brokers: dict[int, str] = field(default_factory=dict)
+    coordinators: dict[int, str] = field(default_factory=dict)
+    token: str = field(default="", repr=False)
+    member_token: str = field(default="", repr=False)
 
-    @property
-    def clusters(self) -> set[str]:
-        """Ids of the clusters that lie there."""
-        return {*self.coordinators.values(), *self.brokers.values()} - {""}
+
+def first_line(error: BaseException) -> str:
+    """Returns the first line of an error message. Ray's messages often include a traceback."""
+    return str(error).partition("\n")[0]
 
 
 def alive_nodes() -> dict[str, str]:
-    """Node id → address of the nodes that Ray counts as alive."""
+    """Returns the address of each node that Ray considers alive, by node id."""
     return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
 
 
-def run_on(node_id: str, python_path: str, function: Callable[..., Any], *args: Any) -> Any:
-    """A reference to the result of a function that runs on a node."""
-    remote = ray.remote(num_cpus=0, max_retries=0)(function)
+def package_path() -> str:
+    """Returns the directory from which this process imported rayqueue."""
+    return os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
+
+
+def runtime_env(python_path: str, variables: Mapping[str, str] | None = None) -> dict[str, Any] | None:
+    """Returns a Ray runtime environment with the variables, in which `python_path` is searched first if it is set."""
+    env_vars = dict(variables or {})
+    if python_path:
+        inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+        env_vars["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([python_path, *inherited]))
+    return {"env_vars": env_vars} if env_vars else None
+
+
+def run_on_node(node_id: str, python_path: str, function: Callable[..., Any], *args: Any) -> Any:
+    """Runs a function as a task on one node, and returns the reference to its result."""
+    remote: Any = ray.remote(num_cpus=0, max_retries=0)(function)
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    options = {"scheduling_strategy": strategy, "runtime_env": runtime_env(python_path)}
-    return remote.options(**options).remote(*args)  # type: ignore[attr-defined]
+    return remote.options(scheduling_strategy=strategy, runtime_env=runtime_env(python_path)).remote(*args)
 
 
-def _look() -> Callable[[str], dict[str, Any]]:
-    """The function that looks at a node; nested, so that it is pickled by value."""
+def finished(tasks: dict[str, Any], timeout_s: float) -> list[str]:
+    """Waits for tasks until all have finished or the time is up, and returns the keys of the finished ones."""
+    if not tasks:
+        return []
+    done, _ = ray.wait(list(tasks.values()), num_returns=len(tasks), timeout=timeout_s)
+    return [key for key, reference in tasks.items() if reference in done]
 
-    def look(data_dir: str) -> dict[str, Any]:
+
+# Addresses
+
+
+def is_loopback(listen_host: str | None, node_addresses: Collection[str]) -> bool:
+    """Returns whether the cluster is only reachable from its own machine."""
+    return len(set(node_addresses)) <= 1 if listen_host is None else listen_host in LOOPBACK_HOSTS
+
+
+def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict[str, Any]:
+    """Returns the fields of `ActorOptions` that depend on the node."""
+    own_host = "127.0.0.1" if loopback else node.address
+    listen_host = config.listen_host or own_host
+    return {
+        "node_id": node.node_id,
+        "data_dir": node.data_dir,
+        "workers_are_niced": node.workers_are_niced,
+        "listen_host": listen_host,
+        "advertised_host": config.advertised_host or (own_host if listen_host in WILDCARD_HOSTS else listen_host),
+    }
+
+
+# Probing
+
+
+def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
+    """Starts probing a node, and returns the task for `probe_result`. `data_dir` may start with `~`."""
+
+    def probe_node(data_dir: str) -> dict[str, Any]:
+        import importlib
         import json
         import os
+        import re
+        from pathlib import Path
 
-        found: dict[str, Any] = {"data_dir": os.path.abspath(os.path.expanduser(data_dir)), "cpus": os.cpu_count() or 1}
+        root = Path(os.path.abspath(os.path.expanduser(data_dir)))
+        result: dict[str, Any] = {"data_dir": str(root), "cpus": os.cpu_count() or 1, "workers_are_niced": os.nice(0) > 0}
         try:
             import rayqueue
 
-            found["version"] = rayqueue.__version__
-            found["found_in"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
-            import rayqueue.actors.deployment.handles
+            result["version"] = rayqueue.__version__
+            result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
+            for module in ("coordinator", "group_coordinator", "partition_replica", "deployment.ray_actors"):
+                importlib.import_module(f"rayqueue.actors.{module}")
+            from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, read_token
         except Exception as error:
-            found["detail"] = f"{type(error).__name__}: {error}"
-            return found
-        brokers: dict[int, str] = {}
-        coordinators: dict[int, str] = {}
-        directories: dict[int, str] = {}
+            return {**result, "import_error": f"{type(error).__name__}: {error}"}
         try:
-            entries = os.listdir(found["data_dir"])
+            entries = os.listdir(root)
         except FileNotFoundError:
-            entries = []
+            return result
         if "identity.json" in entries:
-            above = os.path.dirname(found["data_dir"])
-            raise ValueError(
-                f"it belongs to a single broker or coordinator, and the cluster's data directory is {above}"
-            )
+            raise ValueError(f"It belongs to a single broker or coordinator. The cluster's directory is {root.parent}.")
+        brokers, coordinators, cluster_ids = {}, {}, set()
         for entry in entries:
-            path = os.path.join(found["data_dir"], entry, "identity.json")
-            kind, _, number = entry.rpartition("-")
-            if kind in ("", "coordinator") and number.isdigit() and os.path.exists(path):
-                with open(path) as file:
-                    identity = json.load(file)
-                (coordinators if kind else brokers)[int(number)] = identity["cluster_id"]
-                if kind:
-                    directories[int(number)] = identity["directory_id"]
-        found["coordinators"] = coordinators
-        found["directories"] = directories
-        found["brokers"] = brokers
-        return found
+            path = root / entry / "identity.json"
+            if (match := re.fullmatch(r"(coordinator-)?([0-9]+)", entry)) and path.exists():
+                identity = json.loads(path.read_bytes())
+                cluster_ids.add(identity["cluster_id"])
+                if match[1]:
+                    coordinators[int(match[2])] = identity["directory_id"]
+                else:
+                    brokers[int(match[2])] = identity["cluster_id"]
+        return {
+            **result,
+            "cluster_ids": frozenset(cluster_ids - {""}),
+            "brokers": brokers,
+            "coordinators": coordinators,
+            "token": read_token(root / CLIENT_TOKEN_FILE),
+            "member_token": read_token(root / MEMBER_TOKEN_FILE),
+        }
 
-    return look
-
-
-def ask(nodes: dict[str, str], data_dir: str, python_path: str) -> dict[str, Any]:
-    """Looks at nodes (node id → address), all at once; gives what `report_of` takes, by node id.
-
-    Args:
-        data_dir: may begin with `~`. python_path: where rayqueue is, or "".
-    """
-    look = _look()
-    return {node_id: run_on(node_id, python_path, look, data_dir) for node_id in nodes}
+    return run_on_node(node_id, python_path, probe_node, data_dir)
 
 
-def answered(asked: dict[str, Any], timeout_s: float) -> list[str]:
-    """The nodes that have answered, when all have or the time is over."""
-    if not asked:
-        return []
-    done, _ = ray.wait(list(asked.values()), num_returns=len(asked), timeout=timeout_s)
-    return [node_id for node_id, reference in asked.items() if reference in done]
-
-
-def report_of(asked: Any, node_id: str, address: str, data_dir: str) -> NodeReport:
-    """What a node has answered.
+def probe_result(task: Any, node_id: str, address: str, data_dir: str) -> NodeReport:
+    """Waits for a probe.
 
     Raises:
-        BrokerNotAvailable: it does not answer. StorageError: the data directory cannot be read there, or is one
-            process's part of it.
+        BrokerNotAvailable: The node did not respond.
+        StorageError: The data directory cannot be used on the node.
     """
-    where = f"node {address} ({node_id[:8]})"
+    node = f"node {address} ({node_id[:8]})"
     try:
-        return NodeReport(node_id, address, **ray.get(asked, timeout=PROBE_TIMEOUT_S))
+        return NodeReport(node_id, address, **ray.get(task, timeout=PROBE_TIMEOUT_S))
     except ray.exceptions.RayTaskError as error:
-        raise StorageError(f"Cannot use the data directory {data_dir} on {where}: {error.cause}") from error
+        raise StorageError(f"Cannot use the data directory {data_dir} on {node}: {error.cause}") from error
     except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"No response from {where}: {str(error).splitlines()[0]}") from error
+        raise BrokerNotAvailable(f"No response from {node}: {first_line(error)}") from error
 
 
-def probe(nodes: dict[str, str], data_dir: str, python_path: str) -> list[NodeReport]:
-    """Looks at nodes and waits for all of them; see `ask` and `report_of`."""
-    asked = ask(nodes, data_dir, python_path)
-    return [report_of(reference, node_id, nodes[node_id], data_dir) for node_id, reference in asked.items()]
+def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
+    """Probes all nodes.
+
+    Returns:
+        The reports, and the `python_path` for the actors. It is set if the workers on this machine would not import
+        the same copy of rayqueue as this process.
+    """
+    nodes = alive_nodes()
+
+    def probe(python_path: str) -> list[NodeReport]:
+        tasks = {node_id: start_probe(node_id, data_dir, python_path) for node_id in nodes}
+        return [probe_result(task, node_id, nodes[node_id], data_dir) for node_id, task in tasks.items()]
+
+    reports, own_address = probe(""), ray.util.get_node_ip_address()
+    if all(report.package_path == package_path() for report in reports if report.address == own_address):
+        return reports, ""
+    return probe(package_path()), package_path()
 
 
-def check_versions(reports: list[NodeReport]) -> None:
-    """Raises ConfigError, one line that names the node, unless every node has this version of rayqueue."""
-    for report in reports:
-        mine = rayqueue.__version__
-        if report.version != mine or report.detail:
-            has = f"has rayqueue {report.version}" if report.version else "cannot import rayqueue"
-            why = f" ({report.detail})" if report.detail else ""
-            raise ConfigError(
-                f"Node {report.address} ({report.node_id[:8]}) {has}{why}. Install rayqueue=={mine} on that node."
-            )
+def check_version(report: NodeReport) -> None:
+    """Raises `ConfigError` unless the node can run this version of rayqueue."""
+    version = rayqueue.__version__
+    if report.version != version or report.import_error:
+        finding = f"has rayqueue {report.version}" if report.version else "cannot import rayqueue"
+        detail = f" ({report.import_error})" if report.import_error else ""
+        raise ConfigError(
+            f"Node {report.address} ({report.node_id[:8]}) {finding}{detail}. Install rayqueue=={version} on that node."
+        )
 
 
-def cluster_on_disk(reports: list[NodeReport], python_path: str = "") -> tuple[str, dict[int, NodeReport]]:
-    """The cluster id that lies on the nodes' disks ("" for none), and by coordinator id the node with that copy of its
-    metadata; of two with the same number, the one that the cluster counts on (`metadata_copies`).
+# Existing data
+
+
+def find_existing_cluster(reports: list[NodeReport], python_path: str) -> tuple[str, dict[int, NodeReport]]:
+    """Returns the id of the cluster on the nodes' disks, or "", and the node for each of its coordinators.
 
     Raises:
-        ClusterMismatch: several clusters. StorageError: brokers lie there, but no metadata; or it cannot be read.
+        ClusterMismatch: The directories belong to several clusters.
+        StorageError: There is broker data but no metadata, or the metadata cannot be read.
     """
-    ids = {cluster_id for report in reports for cluster_id in report.clusters}
-    if len(ids) > 1:
-        where = "; ".join(
-            f"{report.address} {report.data_dir}: {', '.join(sorted(report.clusters))}"
+    cluster_ids = {cluster_id for report in reports for cluster_id in report.cluster_ids}
+    if len(cluster_ids) > 1:
+        places = "; ".join(
+            f"{report.address} {report.data_dir}: {', '.join(sorted(report.cluster_ids))}"
             for report in reports
-            if report.clusters
+            if report.cluster_ids
         )
-        raise ClusterMismatch(f"The data directories belong to several clusters ({where}). Use another directory.")
-    copies: dict[int, NodeReport] = {}
+        raise ClusterMismatch(f"The data directories belong to several clusters ({places}). Use another directory.")
+    cluster_id = next(iter(cluster_ids), "")
+    nodes: dict[int, NodeReport] = {}
     for report in reports:
-        for coordinator_id, directory_id in report.directories.items():
-            first = copies.setdefault(coordinator_id, report)
-            if first.directories[coordinator_id] != directory_id or first.data_dir != report.data_dir:
-                return next(iter(ids), ""), _counted_on(reports, python_path)
-    if ids and not copies:
+        for coordinator_id, directory_id in report.coordinators.items():
+            # Nodes that share a file system report the same directory.
+            first = nodes.setdefault(coordinator_id, report)
+            if first.coordinators[coordinator_id] != directory_id or first.data_dir != report.data_dir:
+                return cluster_id, _resolve_duplicate_coordinators(reports, python_path)
+    if cluster_id and not nodes:
         places = ", ".join(f"{report.address} {report.data_dir}" for report in reports if report.brokers)
         raise StorageError(
-            f"Found broker data of cluster {ids.pop()} in {places}, but none of the {len(reports)} nodes has its "
+            f"Found broker data of cluster {cluster_id} in {places}, but none of the {len(reports)} nodes has its "
             "metadata (coordinator-*/). Start the nodes that have the metadata, or use another data directory."
         )
-    return (ids.pop() if ids else ""), copies
+    return cluster_id, nodes
 
 
-def _read_copies() -> Callable[[str, list[int]], list[Any]]:
-    """The function that looks into coordinators' directories; nested, so that it is pickled by value."""
+def _resolve_duplicate_coordinators(reports: list[NodeReport], python_path: str) -> dict[int, NodeReport]:
+    # The import is deferred because every actor imports this module, and only coordinators need the Raft log.
+    from rayqueue.actors.coordinator_directory import choose_replicas, inspect_replica
 
-    def read_copies(data_dir: str, coordinator_ids: list[int]) -> list[Any]:
-        from rayqueue.actors.coordination.metadata_copies import read_copy
-
-        return [read_copy(data_dir, one) for one in coordinator_ids]
-
-    return read_copies
-
-
-def _counted_on(reports: list[NodeReport], python_path: str) -> dict[int, NodeReport]:
-    """By coordinator id, the node with the copy that is the cluster's, where there are several."""
-    function = _read_copies()
-    references = [run_on(r.node_id, python_path, function, r.data_dir, sorted(r.directories)) for r in reports]
-    homes: list[tuple[Copy, NodeReport]] = []
-    for reference, report in zip(references, reports, strict=True):
+    tasks = [
+        (run_on_node(report.node_id, python_path, inspect_replica, report.data_dir, coordinator_id), report)
+        for report in reports
+        for coordinator_id in sorted(report.coordinators)
+    ]
+    replicas = []
+    for task, report in tasks:
         try:
-            homes += [(copy, report) for copy in ray.get(reference, timeout=PROBE_TIMEOUT_S)]
+            replicas.append((ray.get(task, timeout=PROBE_TIMEOUT_S), report))
         except ray.exceptions.RayError as error:
-            where = f"{report.data_dir} on node {report.address} ({report.node_id[:8]})"
-            raise StorageError(f"Cannot read the metadata in {where}: {str(error).splitlines()[0]}") from error
-    chosen = choose(copy for copy, _ in homes)
-    for copy, report in homes:
-        if chosen[copy.me.coordinator_id] is not copy:
+            place = f"{report.data_dir} on node {report.address} ({report.node_id[:8]})"
+            raise StorageError(f"Cannot read the metadata in {place}: {first_line(error)}") from error
+    chosen = choose_replicas(replica for replica, _ in replicas)
+    nodes = {}
+    for replica, report in replicas:
+        coordinator_id = replica.voter.coordinator_id
+        if chosen[coordinator_id] is replica:
+            nodes[coordinator_id] = report
+        else:
             log.warning(
                 "Ignored coordinator-%d in %s on node %s, which is no longer a member of the cluster",
-                copy.me.coordinator_id,
+                coordinator_id,
                 report.data_dir,
                 report.address,
             )
-    return {copy.me.coordinator_id: report for copy, report in homes if chosen[copy.me.coordinator_id] is copy}
+    return nodes
 
 
-def _wait_gone() -> Callable[[list[int], float], list[int]]:
-    """The function that waits for processes to end; nested, so that it is pickled by value."""
-
-    def wait_gone(pids: list[int], patience_s: float) -> list[int]:
-        import contextlib
-        import os
-        import signal
-        import time
-
-        def running(pid: int) -> bool:
-            try:
-                os.kill(pid, 0)
-                with open(f"/proc/{pid}/stat") as file:
-                    name, _, rest = file.read().partition("(")[2].rpartition(")")
-                # A zombie is gone, all but its entry; but while it has threads that are still ending, its ports and
-                # locks are taken. Its id may be another process's by now, which Ray has not named.
-                is_dead = rest.split()[0] in "ZX" and len(os.listdir(f"/proc/{pid}/task")) < 2
-                return name.startswith("ray::") and not is_dead
-            except (ProcessLookupError, PermissionError):  # it has ended, and its id may be another user's by now
-                return False
-            except FileNotFoundError:
-                return not os.path.isdir("/proc/self")
-
-        deadline = time.monotonic() + patience_s
-        left = [pid for pid in pids if running(pid)]
-        killed = False
-        while left and time.monotonic() < deadline + patience_s:
-            if not killed and time.monotonic() >= deadline:
-                killed = True
-                for pid in left:
-                    with contextlib.suppress(ProcessLookupError):  # it has ended since
-                        os.kill(pid, signal.SIGKILL)
-            time.sleep(0.02)
-            left = [pid for pid in left if running(pid)]
-        return left
-
-    return wait_gone
+# Waiting for processes
 
 
-def wait_gone(pids: dict[str, list[int]], patience_s: float) -> list[int]:
-    """Waits until processes (node id → pids) have ended; those that hang are killed. Gives those that are still there.
+def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: float) -> list[int]:
+    """Waits for the processes of killed actors, given by node id and pid. Returns the pids that did not exit."""
 
-    Nodes that are gone have no processes of ours.
-    """
-    function = _wait_gone()
-    alive = alive_nodes()
-    references = [run_on(n, "", function, p, patience_s) for n, p in pids.items() if n in alive and p]
-    left: list[int] = []
-    for reference in references:
+    def wait_on_node(python_path: str, pids: list[int], timeout_s: float) -> list[int]:
+        import importlib.util
+        import sys
+
+        if importlib.util.find_spec("rayqueue") is None:
+            sys.path.append(python_path)
+        from rayqueue.actors.process import wait_for_ray_workers
+
+        return wait_for_ray_workers(pids, timeout_s)
+
+    tasks = []
+    for node_id in alive_nodes():
+        if pids := [pid for node, pid in processes if node == node_id]:
+            tasks.append(run_on_node(node_id, "", wait_on_node, package_path(), pids, timeout_s))
+    remaining: list[int] = []
+    for task in tasks:
         try:
-            left += ray.get(reference, timeout=2 * patience_s + PROBE_TIMEOUT_S)
+            remaining += ray.get(task, timeout=2 * timeout_s + PROBE_TIMEOUT_S)
         except ray.exceptions.RayError as error:
             log.warning("Failed to check whether all processes have exited: %s", error)
-    return left
-
-
-def default_python_path() -> str:
-    """The directory in which this process found rayqueue, for workers that do not find it by themselves."""
-    return os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
+    return remaining

@@ -1,4 +1,7 @@
-"""Which Ray a process uses: the one it is connected to, else RAY_ADDRESS, else one on this machine, else a new one."""
+"""Connects this process to Ray, and starts or stops a local Ray instance.
+
+The order of preference is the existing connection, `RAY_ADDRESS`, a Ray instance on this machine, and a new instance.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,12 +21,13 @@ import ray
 import ray._private.worker
 from ray._private import services
 
+from rayqueue.actors.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, RayQueueError
 
 log = logging.getLogger(__name__)
 
-# A Ray of our own serves a log and its clients; nothing of ours lies in the object store.
-OBJECT_STORE_BYTES = 256 * 1024 * 1024
+# rayqueue keeps nothing in the object store.
+OBJECT_STORE_BYTES = 256 << 20
 SYSTEM_CONFIG = {
     # Ray's default of nice 15 would give the brokers a lower CPU priority than their clients.
     "worker_niceness": 0,
@@ -35,76 +38,31 @@ SYSTEM_CONFIG = {
 CONNECT_TIMEOUT_S = 3.0
 HEAD_START_TIMEOUT_S = 60.0
 HEAD_STOP_TIMEOUT_S = 20.0
-_HEAD_FILE = "rayqueue-head.json"
+# The file in Ray's session directory that identifies a head process that rayqueue started.
+HEAD_FILE = "rayqueue-head.json"
 
-
-# One thread of a process at a time connects: Ray refuses the second one.
-_connecting = threading.Lock()
+# Ray rejects concurrent calls of `ray.init`.
+_connect_lock = threading.Lock()
+# Whether this process started a Ray instance that ends with it.
+_owns_instance = False
 
 
 class _RayAuthenticationFailed(ClusterNotRunning):
     """Ray is running, but this process does not have its authentication token."""
 
 
-class _Begun:
-    """Whether this process began the Ray that it is connected to."""
-
-    here = False
-
-
-def _connect(address: str) -> None:
-    """Connects to a Ray that runs. Raises ConnectionError."""
-    _check_reachable(address)
-    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
-
-
-def _check_reachable(address: str) -> None:
-    """A Ray that was killed leaves its address behind, and `ray.init` tries that for minutes, saying so on each try."""
-    found = services.canonicalize_bootstrap_address("auto") if address == "auto" else address
-    if found is None or "://" in found:
-        return
-    host, _, port = found.rpartition(":")
-    try:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
-    except (OSError, ValueError) as error:
-        raise ConnectionError(f"Cannot connect to Ray at {found}: {error}") from error
-
-
 def attach() -> bool:
-    """Connects to a Ray that runs, unless this process is connected; True when it did connect.
+    """Connects to a running Ray cluster. Returns False if this process was already connected.
 
     Raises:
-        ClusterNotRunning: there is none.
+        ClusterNotRunning: Ray is not running.
     """
-    with _connecting:
+    with _connect_lock:
         return _attach()
 
 
-def _attach() -> bool:
-    if ray.is_initialized():
-        return False
-    given = os.environ.get("RAY_ADDRESS", "")
-    try:
-        if given == "local":
-            raise ConnectionError("RAY_ADDRESS=local asks for a Ray of its own")
-        _connect(given or "auto")
-    except ConnectionError as error:
-        where = f"at RAY_ADDRESS={given}" if given else "on this machine"
-        if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
-            raise _RayAuthenticationFailed(
-                f"Failed to authenticate with the Ray cluster {where}. Copy the token from its head node to "
-                "~/.ray/auth_token, and set RAY_AUTH_MODE to the same value as on the head node."
-            ) from error
-        raise ClusterNotRunning(
-            f"Ray is not running {where}, so there is no rayqueue cluster. Run 'rayqueue start' or call "
-            "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
-            "Ray, pass the bootstrap servers."
-        ) from error
-    return True
-
-
 def try_attach() -> bool:
-    """Connects to a Ray that runs, unless this process is connected; False when there is none."""
+    """Connects to a running Ray cluster if necessary. Returns False if there is none."""
     try:
         attach()
     except ClusterNotRunning as error:
@@ -114,50 +72,12 @@ def try_attach() -> bool:
     return True
 
 
-def attach_or_begin(stay: bool) -> bool:
-    """Connects to a Ray that runs, or begins one; True when it began one.
-
-    Args:
-        stay: a Ray that is begun outlives this process; else it ends with it, or with `end_if_begun`.
-
-    Raises:
-        ClusterNotRunning: RAY_ADDRESS is set and there is none. RayQueueError: Ray does not start.
-    """
-    with _connecting:
-        return _attach_or_begin(stay)
-
-
-def _attach_or_begin(stay: bool) -> bool:
-    try:
-        _attach()
-        return False
-    except ClusterNotRunning as error:
-        if os.environ.get("RAY_ADDRESS", "local") != "local":
-            raise
-        if isinstance(error, _RayAuthenticationFailed):
-            log.warning("%s A separate Ray instance is started instead.", error)
-    log.info("Starting a local Ray instance...")
-    if stay:
-        _begin_head()
-        return True
-    ray.init(
-        address="local",
-        include_dashboard=False,
-        log_to_driver=False,
-        logging_level=logging.ERROR,
-        object_store_memory=OBJECT_STORE_BYTES,
-        _system_config=SYSTEM_CONFIG,
-    )
-    _Begun.here = True
-    return True
-
-
 @contextlib.contextmanager
 def attached() -> Iterator[None]:
-    """Connected to a Ray that runs; a connection that had to be made is given up at the end.
+    """Connects to a running Ray cluster for the duration of a block. An existing connection stays open.
 
     Raises:
-        ClusterNotRunning: there is none.
+        ClusterNotRunning: Ray is not running.
     """
     connected = attach()
     try:
@@ -167,34 +87,111 @@ def attached() -> Iterator[None]:
             ray.shutdown()
 
 
-def end_if_begun() -> bool:
-    """Ends the Ray that this process is connected to if `attach_or_begin` began it, here or in another process."""
-    if _Begun.here:
-        _Begun.here = False
-        ray.shutdown()
+def attach_or_start(stay: bool) -> bool:
+    """Connects to a running Ray cluster, or starts a local instance. Returns whether it started one.
+
+    Args:
+        stay: Whether a new instance keeps running after this process exits.
+
+    Raises:
+        ClusterNotRunning: `RAY_ADDRESS` is set, and Ray is not running there.
+        RayQueueError: Ray failed to start.
+    """
+    global _owns_instance
+    with _connect_lock:
+        try:
+            _attach()
+            return False
+        except ClusterNotRunning as error:
+            if os.environ.get("RAY_ADDRESS", "local") != "local":
+                raise
+            if isinstance(error, _RayAuthenticationFailed):
+                log.warning("%s A separate Ray instance is started instead.", error)
+        log.info("Starting a local Ray instance...")
+        if stay:
+            _start_head()
+            return True
+        ray.init(
+            address="local",
+            include_dashboard=False,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+            object_store_memory=OBJECT_STORE_BYTES,
+            _system_config=SYSTEM_CONFIG,
+        )
+        _owns_instance = True
         return True
+
+
+def stop_if_started() -> None:
+    """Stops the connected Ray instance if `attach_or_start` started it, in this process or in another one."""
+    global _owns_instance
+    if _owns_instance:
+        _owns_instance = False
+        ray.shutdown()
+        return
     path = _head_file()
     if path is None or not path.exists():
-        return False
+        return
     head = json.loads(path.read_text())
     ray.shutdown()
     path.unlink()
-    _end_head(int(head["pid"]))
-    _forget(path.parent.parent / "ray_current_cluster", head["address"])
+    _stop_head(ProcessId(head["pid"], head.get("start_time", "")))
+    # Like `ray stop`, remove the file that makes this instance the default one.
+    address_file = path.parent.parent / "ray_current_cluster"
+    try:
+        if address_file.read_text().strip() == head["address"]:
+            address_file.unlink()
+    except OSError as error:
+        log.debug("Failed to remove Ray's address file: %s", error)
+
+
+def _attach() -> bool:
+    if ray.is_initialized():
+        return False
+    address = os.environ.get("RAY_ADDRESS", "")
+    try:
+        if address == "local":
+            raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
+        _connect(address or "auto")
+    except ConnectionError as error:
+        place = f"at RAY_ADDRESS={address}" if address else "on this machine"
+        if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
+            raise _RayAuthenticationFailed(
+                f"Failed to authenticate with the Ray cluster {place}. Copy the token from its head node to "
+                "~/.ray/auth_token, and set RAY_AUTH_MODE to the same value as on the head node."
+            ) from error
+        raise ClusterNotRunning(
+            f"Ray is not running {place}, so there is no rayqueue cluster. Run 'rayqueue start' or call "
+            "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
+            "Ray, pass the bootstrap servers."
+        ) from error
     return True
 
 
-# --- a Ray that outlives the process that began it --------------------------------------------------------------------
+def _connect(address: str) -> None:
+    """Connects to Ray, or raises `ConnectionError`."""
+    # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
+    resolved = services.canonicalize_bootstrap_address("auto") if address == "auto" else address
+    if resolved is not None and "://" not in resolved:
+        host, _, port = resolved.rpartition(":")
+        try:
+            socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
+        except (OSError, ValueError) as error:
+            raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
+    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
+
+
+# A Ray instance that outlives this process
 
 
 def _head_file() -> Path | None:
-    """In the session's directory, where every process of this machine that is connected finds it."""
     node = ray._private.worker._global_node
-    return Path(node.get_session_dir_path()) / _HEAD_FILE if node is not None else None
+    return Path(node.get_session_dir_path(), HEAD_FILE) if node is not None else None
 
 
 def _ensure_auth_token() -> None:
-    """Create ~/.ray/auth_token if Ray requires a token and the user has none.
+    """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
 
     Ray 2.61 enables token authentication by default. `ray.init()` creates the token for a new local instance, but
     `ray start` does not. An existing token and the user's RAY_AUTH_* variables are left unchanged.
@@ -206,14 +203,14 @@ def _ensure_auth_token() -> None:
     ensure_token_if_auth_enabled(create_token_if_missing=True)
 
 
-def _begin_head() -> None:
-    """Runs `ray start --head --block` in a session of its own; it ends all that it started when it is told to end."""
+def _start_head() -> None:
+    """Runs `ray start --head --block` in a new session and connects to it. SIGTERM stops it with all its processes."""
     _ensure_auth_token()
     port, client_port = _free_ports(2)
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
     command += [f"--ray-client-server-port={client_port}", "--include-dashboard=false", "--disable-usage-stats"]
     command += [f"--object-store-memory={OBJECT_STORE_BYTES}", f"--system-config={json.dumps(SYSTEM_CONFIG)}"]
-    head = subprocess.Popen(
+    child = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -221,84 +218,58 @@ def _begin_head() -> None:
         text=True,
         start_new_session=True,
     )
-    said: list[str] = []
-    up = threading.Event()
+    head = ProcessId.of(child.pid)
+    output: list[str] = []
+    started_or_exited = threading.Event()
 
-    def listen() -> None:
-        assert head.stdout is not None
-        for line in head.stdout:
-            said.append(line.rstrip())
+    def read_output() -> None:
+        assert child.stdout is not None
+        for line in child.stdout:
+            output.append(line.rstrip())
             if "Ray runtime started" in line:
-                up.set()
-        up.set()
+                started_or_exited.set()
+        started_or_exited.set()
+        child.wait()
 
-    threading.Thread(target=listen, name="ray-head-output", daemon=True).start()
+    threading.Thread(target=read_output, name="ray-head-output", daemon=True).start()
     try:
-        if not up.wait(HEAD_START_TIMEOUT_S) or head.poll() is not None:
-            raise RayQueueError("Failed to start Ray: " + " / ".join(line for line in said[-5:] if line))
-        # RAY_ADDRESS=local would begin yet another one.
+        if not started_or_exited.wait(HEAD_START_TIMEOUT_S) or head is None or not head.is_running():
+            raise RayQueueError("Failed to start Ray: " + " / ".join(filter(None, output[-5:])))
+        # "auto" selects the newest instance, and Ray authenticates automatically only for this address.
         with _without_ray_address():
-            # "auto" is the Ray started last, and the only address for which Ray sees to its own authentication.
             _connect("auto")
-        found = ray.get_runtime_context().gcs_address
-        if not found.endswith(f":{port}"):
+        address = ray.get_runtime_context().gcs_address
+        if not address.endswith(f":{port}"):
             ray.shutdown()
             raise RayQueueError(
-                f"Another Ray instance was started at {found} at the same time. Set RAY_ADDRESS={found} to use it."
+                f"Another Ray instance was started at {address} at the same time. Set RAY_ADDRESS={address} to use it."
             )
-        path = _head_file()
-        if path is not None:
-            path.write_text(json.dumps({"pid": head.pid, "address": found}))
+        if (path := _head_file()) is not None:
+            path.write_text(json.dumps({**head._asdict(), "address": address}))
     except BaseException:
-        _end_head(head.pid)
+        if head is not None:
+            _stop_head(head)
         raise
+
+
+def _stop_head(head: ProcessId) -> None:
+    head.send_signal(signal.SIGTERM)
+    if wait_for_exits([head], HEAD_STOP_TIMEOUT_S):
+        log.warning("Failed to stop the local Ray instance (process %d)", head.pid)
 
 
 @contextlib.contextmanager
 def _without_ray_address() -> Iterator[None]:
-    given = os.environ.pop("RAY_ADDRESS", None)
+    """Hides `RAY_ADDRESS`, because the value "local" would start yet another instance."""
+    address = os.environ.pop("RAY_ADDRESS", None)
     try:
         yield
     finally:
-        if given is not None:
-            os.environ["RAY_ADDRESS"] = given
-
-
-def _forget(path: Path, address: str) -> None:
-    """Removes Ray's note of the Ray started last if it names the one that has ended (`ray stop` does the same)."""
-    try:
-        if path.read_text().strip() == address:
-            path.unlink()
-    except OSError as error:
-        log.debug("Failed to remove Ray's address file: %s", error)
+        if address is not None:
+            os.environ["RAY_ADDRESS"] = address
 
 
 def _free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on at present, so that several Rays can live on a machine."""
-    sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("", 0))
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
-def _end_head(pid: int) -> None:
-    """Ends a `ray start --block` and all that it started."""
-    try:
-        os.kill(pid, signal.SIGTERM)
-    except ProcessLookupError:
-        return
-    deadline = time.monotonic() + HEAD_STOP_TIMEOUT_S
-    while time.monotonic() < deadline:
-        try:
-            if os.waitpid(pid, os.WNOHANG)[0] == pid:
-                return
-        except ChildProcessError:  # another process began it
-            try:
-                os.kill(pid, 0)
-            except ProcessLookupError:
-                return
-        time.sleep(0.05)
-    log.warning("Failed to stop the local Ray instance (process %d)", pid)
+    """Returns unused ports, so that several Ray instances can run on one machine."""
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("", 0))).getsockname()[1] for _ in range(count)]

@@ -1,172 +1,112 @@
-"""What makes a broker's process part of the cluster: it registers at every start, and follows the metadata log."""
+"""Connects the threaded actors of version 0.1 to the new coordinator client. Delete this package with its last user."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
-import uuid
 from collections.abc import Callable
-from pathlib import Path
-from typing import Protocol
+from typing import Any
 
-from rayqueue.actors.metadata.coordinator_addresses import CoordinatorAddresses, kept_addresses
-from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
-from rayqueue.actors.metadata.follower import MetadataFollower
+from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.options import BrokerOptions
 from rayqueue.actors.processes.ports import until_it_listens
 from rayqueue.actors.processes.progress import Progress
-from rayqueue.backoff import doubled
 from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import ProcessReplaced, RayQueueError
-from rayqueue.protocol.controller import Registered
+from rayqueue.protocol import controller
 
 log = logging.getLogger(__name__)
 
-REGISTER_TIMEOUT_S = 5.0
-REGISTER_RETRY_S = 0.02
-REGISTER_RETRY_MAX_S = 0.5
-STOP_TIMEOUT_S = 10.0
+
+class CoordinatorChannel:
+    def __init__(self, actor: BrokerActor) -> None:
+        self._actor = actor
+
+    def call(self, action: str, request: object, reply: type[Any], timeout_s: float) -> Any:
+        api = getattr(controller, action.upper())
+        return self._actor.call_coroutine(lambda: self._actor.coordinator.call(api, request, timeout_s), timeout_s + 5)
 
 
-class Registrant(Protocol):
-    """A process as the metadata log has it."""
+class _Client(BrokerActor):
+    registration: Registration
 
-    @property
-    def incarnation(self) -> str:
-        """Of the process."""
-        ...
+    async def run(self) -> None:
+        stored = await self.run_blocking(self._read_coordinator_addresses)
+        self.coordinator.start([*self.options.coordinators, *stored])
 
+    async def close(self) -> None:
+        for task in asyncio.all_tasks():
+            if "call_coroutine" in repr(task.get_coro()):
+                task.cancel()
 
-OnMetadata = Callable[[ClusterState, list[Record], bool], None]
+    def _metadata_loaded(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        owner = self.registration
+        if self.stopping:
+            return
+        named = owner.registrant(state)
+        is_ours = named is not None and named.incarnation == self.incarnation
+        self._update_coordinator_addresses(state)
+        try:
+            owner.on_metadata(state, records, is_ours)
+        except RayQueueError as error:
+            log.warning("Failed to apply the metadata: %s", error)
+            self.loop.call_later(0.1, owner.look_again)
+            return
+        self.coordinator.report_applied(index)
+        if named is not None and not is_ours and index >= self._registration_index:
+            self.on_failure(ProcessReplaced(f"Process {named.incarnation} has replaced this one."))
 
 
 class Registration:
-    """One process of a broker.
-
-    Args:
-        options: its broker's.
-        registrant: what the metadata log says of who is registered in this process's place.
-        on_metadata: called on the follower's thread with the state, the records of each batch, and whether the log
-            names this process: it is to serve; see `MetadataFollower`.
-        on_failure: called when this process must not go on; also when another is registered in its place.
-        keep_addresses: whether it writes down, for the other processes too, where the coordinators are.
-
-    Attributes:
-        incarnation: of this process: a start is a new one.
-        addresses: of the coordinators. coordinator: requests to the active one.
-        follower: of the metadata log.
-    """
-
     def __init__(
         self,
         options: BrokerOptions,
-        registrant: Callable[[ClusterState], Registrant | None],
-        on_metadata: OnMetadata,
+        registrant: Callable[[ClusterState], Any],
+        on_metadata: Callable[[ClusterState, list[Record], bool], None],
         on_failure: Callable[[BaseException], None],
-        keep_addresses: bool = False,
+        **keywords: Any,
     ) -> None:
-        directory = Path(options.directory)
-        known = [*options.coordinators, *kept_addresses(directory)]
-        self.incarnation = uuid.uuid4().hex
-        self.addresses = CoordinatorAddresses(known, keep_in=directory if keep_addresses else None)
-        self.coordinator = CoordinatorChannel(self.addresses, options.cluster_id, options.token)
-        self.follower = MetadataFollower(
-            self.addresses,
-            options.cluster_id,
-            options.token,
-            self.incarnation,
-            self._on_batch,
-            topic_defaults=options.config.topic_defaults,
-            on_failure=on_failure,
-        )
-        self._registrant = registrant
-        self._on_metadata = on_metadata
-        self._on_failure = on_failure
-        self._registered_at = 0  # index of the metadata log just after our registration
-        self._follows = False
+        self.registrant, self.on_metadata, self.follower = registrant, on_metadata, self
+        self._client = _Client("replica", options, on_failure=on_failure, **keywords)
+        self._client.registration = self
+        self._client.start()
+        self.incarnation = self._client.incarnation
+        self.coordinator = CoordinatorChannel(self._client)
         self._stopping = threading.Event()
-        self._starter: threading.Thread | None = None
-
-    # --- the start ---------------------------------------------------------------------------------------------------
 
     def start(self, progress: Progress, listen: Callable[[], int | None], register: Callable[[int], None]) -> None:
-        """Has the process come to serve, on a thread of its own, whatever stands in the way for a while.
-
-        Args:
-            progress: told what is waited for.
-            listen: takes the lock and listens; gives the port, or None when the process was stopped meanwhile.
-            register: calls `send` for a process that listens on this port; called again until it raises nothing.
-        """
-        self._starter = threading.Thread(
-            target=self._start, args=(progress, listen, register), name="registration", daemon=True
-        )
+        self._starter = threading.Thread(target=self._start, args=(progress, listen, register), daemon=True)
         self._starter.start()
 
     def _start(self, progress: Progress, listen: Callable[[], int | None], register: Callable[[int], None]) -> None:
-        try:
-            port = until_it_listens(listen, progress, self._stopping)
-            if port is not None and self._until_it_is_taken(progress, lambda: register(port)):
-                self.follow()
-        except BaseException as error:
-            if not self._stopping.is_set():
-                self._on_failure(error)
-
-    def _until_it_is_taken(self, progress: Progress, register: Callable[[], None]) -> bool:
-        """Registers until the coordinator has taken it; returns False when this process was stopped meanwhile."""
-        attempt = 0
-        while not self._stopping.is_set():
+        port = until_it_listens(listen, progress, self._stopping)
+        while port is not None and not self._stopping.is_set():
             try:
-                register()
-                return True
-            except ProcessReplaced:
-                raise  # our registration was taken, then a late one of a process that has ended
+                register(port)
+                self._client.call_on_loop(self._client.coordinator.open_session)
+                return
+            except ProcessReplaced as error:
+                self._client.on_failure(error)
+                return
             except RayQueueError as error:
-                if error.retriable:
-                    what = f"the coordinator does not take the registration yet: {error}"
-                    progress.waiting(what, type(error).__name__)
-                else:
-                    progress.failed(error)
-                attempt += 1
-                self._stopping.wait(doubled(REGISTER_RETRY_S, attempt, REGISTER_RETRY_MAX_S))
-        return False
+                progress.waiting(str(error)) if error.retriable else progress.failed(error)
+                self._stopping.wait(0.05)
 
-    def send(self, action: str, request: object) -> int:
-        """Asks the coordinator once to register this process; returns the metadata log's index after that.
+    def send(self, action: str, request: object) -> None:
+        self._client._registration_index = self.coordinator.call(action, request, object, 5.0).index
 
-        Raises:
-            ProcessReplaced: it has a successor already. RayQueueError: it was not taken, or nobody knows.
-        """
-        self._registered_at = self.coordinator.call(action, request, Registered, REGISTER_TIMEOUT_S).index
-        return self._registered_at
-
-    def follow(self) -> None:
-        """Follows the metadata log from now on."""
-        if not self._follows:
-            self._follows = True
-            self.follower.start()
-
-    # --- the end -----------------------------------------------------------------------------------------------------
+    def look_again(self) -> None:
+        client = self._client
+        if not client.stopping:
+            client.loop.call_soon_threadsafe(
+                lambda: client._metadata_loaded(client.metadata.state, [], client.metadata.index, False)
+            )
 
     def end_requests(self) -> None:
-        """First: nothing is asked any more, and what is under way of the start ends."""
         self._stopping.set()
-        self.coordinator.close()
-        if self._starter is not None:
-            self._starter.join(STOP_TIMEOUT_S)
+        self._client.stop()
+        self._starter.join(10.0)
 
     def end(self, timeout_s: float = 2.0) -> bool:
-        """Then: ends following the metadata log. Returns False when the last batch takes longer than `timeout_s`."""
-        return self.follower.stop(timeout_s)
-
-    # --- the metadata log ------------------------------------------------------------------------------------------
-
-    def _on_batch(self, state: ClusterState, records: list[Record], end: int, _: int) -> None:
-        """On the follower's thread, so the state does not move meanwhile."""
-        named = self._registrant(state)
-        is_ours = named is not None and named.incarnation == self.incarnation
-        self._on_metadata(state, records, is_ours)
-        if named is not None and not is_ours and end >= self._registered_at and not self._stopping.is_set():
-            # This process holds the lock of its place. So the other one has ended, and its registration came late; or
-            # this one has lost its place without noticing. In both cases the coordinator takes nothing from this
-            # process any more: it ends, and the next one registers anew.
-            self._on_failure(ProcessReplaced(f"process {named.incarnation} is registered in our place"))
+        return True

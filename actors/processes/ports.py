@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.actors.processes.directory_files import write_whole
+from rayqueue.actors.data_files import write_file as write_whole
 from rayqueue.actors.processes.progress import Progress
 from rayqueue.errors import StorageError
 

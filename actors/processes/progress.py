@@ -7,6 +7,7 @@ import os
 import threading
 import time
 
+from rayqueue import errors
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, ProcessReport
 
 log = logging.getLogger(__name__)
@@ -78,12 +79,12 @@ class Progress:
             incarnation=incarnation,
             state=state,
             problem=problem,
-            error=error,
+            error=getattr(errors, error, errors.RayQueueError).code if error else 0,
             host=self._options.advertised_host,
             port=port,
             node_id=self._options.node_id,
-            directory=self._options.directory,
-            log_file=self._options.logging.file,
+            directory=str(self._options.directory),
+            log_file=self._options.log_file,
             started_ms=self.started_ms,
             standing=standing,
             slot=slot,

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
+from rayqueue.actors.metadata.registration import CoordinatorChannel
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, RayQueueError, from_code
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (

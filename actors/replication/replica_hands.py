@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rayqueue.actors.driver import boot_ms
-from rayqueue.actors.metadata.coordinator_channel import CoordinatorChannel
+from rayqueue.actors.metadata.registration import CoordinatorChannel
 from rayqueue.actors.replication.compactor import Compactor
 from rayqueue.actors.replication.coordinator_requests import CoordinatorRequests
 from rayqueue.actors.replication.deadlines import Deadlines

@@ -67,11 +67,12 @@ class ReplicaHost:
         on_failure: Callable[[BaseException], None] = die,
         lock: DirectoryLock | None = None,
         files: OsFiles | None = None,
+        **keywords: Any,
     ) -> None:
         self.options = options
         self.slot = slot
         self._registration = Registration(
-            options, lambda state: state.replica_actors.get((options.broker_id, slot)), self._on_metadata, on_failure
+            options, lambda state: state.replica_actors.get((options.broker_id, slot)), self._on_metadata, on_failure, **keywords
         )
         self.incarnation = self._registration.incarnation
         self.progress = Progress("replica", options, self.incarnation, slot)

@@ -35,7 +35,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from rayqueue.actors.processes.directory_files import read_json, write_json
+from rayqueue.actors.data_files import read_json, write_json
 from rayqueue.errors import StorageError
 from rayqueue.storage.files import OsFiles
 

@@ -284,9 +284,9 @@ def shutdown(cluster: str, as_json: bool) -> None:
 def _shut_down(name: str) -> tuple[dict[str, object], str]:
     """Stop a cluster, and return the result both as JSON fields and as a message."""
     from rayqueue import cluster as api
-    from rayqueue.actors.deployment import handles, lifecycle, ray_session
+    from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 
-    handles.check_cluster_name(name)
+    ray_actors.check_cluster_name(name)
     options = None
     if ray_session.try_attach():
         try:
@@ -315,7 +315,7 @@ def _start_command(options: CoordinatorOptions) -> str:
     words = ["rayqueue", "start"]
     if options.name != "default":
         words += ["--name", options.name]
-    data_dir = options.asked_data_dir or options.data_dir
+    data_dir = options.requested_data_dir or options.data_dir
     if not data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ):
         words += ["--data-dir", data_dir]
     if options.brokers is not None and options.brokers > 0:

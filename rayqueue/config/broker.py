@@ -12,6 +12,7 @@ from rayqueue.config.settings import (
     boolean,
     checked_text,
     integer,
+    one_of,
     optional,
     parse,
     table,
@@ -79,6 +80,54 @@ BROKER_SETTINGS = table(
         optional(token),
         "Access token that clients must present. If it is not set, the cluster generates one when it listens on a "
         "network address.",
+    ),
+    Setting(
+        "security.protocol",
+        "PLAINTEXT",
+        one_of("PLAINTEXT", "SSL"),
+        "Protocol of all listeners and of the connections between the cluster's processes: `PLAINTEXT`, or `SSL` for "
+        "TLS. rayqueue's producer, consumer and admin client do not support TLS yet, so they cannot connect with `SSL`.",
+    ),
+    Setting(
+        "ssl.ca.location",
+        None,
+        optional(text),
+        "Path of the PEM file with the CA certificates that the processes use to verify each other, on every node. If "
+        "it is not set, they use the system's CA certificates.",
+    ),
+    Setting(
+        "ssl.certificate.location",
+        None,
+        optional(text),
+        "Path of the PEM file with the node's certificate chain, on every node. The certificate must be valid for the "
+        "node's advertised host. It is required with `security.protocol=SSL`.",
+    ),
+    Setting(
+        "ssl.key.location",
+        None,
+        optional(text),
+        "Path of the PEM file with the certificate's unencrypted private key, on every node. If it is not set, the key "
+        "must be in the certificate file.",
+    ),
+    Setting(
+        "broker.heartbeat.interval.ms",
+        500,
+        integer(10, 60_000),
+        "Interval at which every process sends a heartbeat to the coordinators, in milliseconds.",
+    ),
+    Setting(
+        "broker.session.timeout.ms",
+        2_000,
+        integer(20, INT32_MAX),
+        "Time without a heartbeat after which other replicas take over the partitions of a process, in milliseconds. "
+        "It must be at least twice `broker.heartbeat.interval.ms`. A process that exits is detected immediately.",
+    ),
+    Setting(
+        "process.hang.timeout.ms",
+        10_000,
+        integer(1_000),
+        "Time without a heartbeat after which a hung process is killed so that Ray restarts it, in milliseconds. It "
+        "must be at least `broker.session.timeout.ms`.",
     ),
     Setting(
         "socket.request.max.bytes",
@@ -198,6 +247,13 @@ class BrokerConfig:
     advertised_host: str | None
     port: int
     token: str | None = field(repr=False)
+    security_protocol: str
+    ssl_ca_location: str | None
+    ssl_certificate_location: str | None
+    ssl_key_location: str | None
+    broker_heartbeat_interval_ms: int
+    broker_session_timeout_ms: int
+    process_hang_timeout_ms: int
     socket_request_max_bytes: int
     max_in_flight_requests: int
     queued_max_bytes: int
@@ -218,6 +274,23 @@ class BrokerConfig:
     log_cleaner_io_max_bytes_per_second: int
     max_partitions: int
     topic_defaults: dict[str, str]
+
+    def __post_init__(self) -> None:
+        if self.broker_session_timeout_ms < 2 * self.broker_heartbeat_interval_ms:
+            raise ConfigError(
+                f"broker.session.timeout.ms ({self.broker_session_timeout_ms}) must be at least twice "
+                f"broker.heartbeat.interval.ms ({self.broker_heartbeat_interval_ms})."
+            )
+        if self.process_hang_timeout_ms < self.broker_session_timeout_ms:
+            raise ConfigError(
+                f"process.hang.timeout.ms ({self.process_hang_timeout_ms}) must be at least "
+                f"broker.session.timeout.ms ({self.broker_session_timeout_ms})."
+            )
+        if self.security_protocol == "SSL" and self.ssl_certificate_location is None:
+            raise ConfigError("security.protocol=SSL requires ssl.certificate.location.")
+        tls_files = self.ssl_ca_location or self.ssl_certificate_location or self.ssl_key_location
+        if tls_files and self.security_protocol != "SSL":
+            raise ConfigError("The ssl.* settings require security.protocol=SSL. Without it, nothing is encrypted.")
 
     @classmethod
     def parse(cls, given: Any = None) -> BrokerConfig:

@@ -457,43 +457,50 @@ REGISTER_GROUP_ACTOR = Api(10_216, "RegisterGroupActor", RegisterGroupActor, Reg
 ALLOCATE_PRODUCER_IDS = Api(10_217, "AllocateProducerIds", AllocateProducerIds, ProducerIdBlock, members_only=True)
 
 
-# On a watch exchange both ends say something at least so often; who hears nothing for SESSION_TIMEOUT_MS gives up.
-BEAT_INTERVAL_MS = 200
-SESSION_TIMEOUT_MS = 1_000
+# --- Heartbeats and Raft ---
+
+NOT_ACTIVE = -1
+NO_FETCH = -1
 
 
-class WatchRequest(msgspec.Struct, array_like=True):
-    """First message of a watch exchange: wants the metadata log from `index` on (the next index wanted)."""
+class HeartbeatRequest(msgspec.Struct, array_like=True, gc=False):
+    """Shows a coordinator that a process is alive, and fetches the metadata log. See `actors.coordinator_client`.
 
-    index: int
-    watcher: str  # incarnation
-
-
-class WatchBeat(msgspec.Struct, array_like=True, gc=False):
-    """The watcher lives, and has acted on the metadata log below `applied`; said at least every BEAT_INTERVAL_MS."""
-
-    applied: int
-
-
-class AttendRequest(msgspec.Struct, array_like=True):
-    """First message of an attend exchange: this process lives. WatchBeats follow, twice a second."""
-
-    watcher: str  # incarnation
-
-
-class ActiveCoordinator(msgspec.Struct, array_like=True):
-    """A coordinator's message on an attend exchange: it is the active one, in this epoch."""
-
-    epoch: int
-
-
-class MetadataBatch(msgspec.Struct, array_like=True):
-    """An empty one fills a silence. Whole commands, committed.
-
-    Attributes: index: of the first record; records: as `coordination.metadata` encodes them.
+    Attributes:
+        incarnation: The sending process.
+        coordinator_epoch: The highest epoch that the process has seen, or -1.
+        fetch_index: The next index that the process needs, or `NO_FETCH` before its registration. Only a process that
+            fetches has a session.
+        applied_index: The process has acted on all records below this index.
     """
 
-    index: int
-    end: int  # next index after this batch
+    incarnation: str
     coordinator_epoch: int
-    records: list[bytes]
+    fetch_index: int
+    applied_index: int
+
+
+class HeartbeatResponse(msgspec.Struct, array_like=True):
+    """The coordinator's role, and the next committed commands if there are any.
+
+    Attributes:
+        coordinator_epoch: The epoch in which the coordinator is active, or `NOT_ACTIVE`.
+        start_index: The requested index, or 0 if the records replace the process's state.
+        end_index: The index to fetch next.
+        records: The encoded metadata records.
+    """
+
+    coordinator_epoch: int
+    start_index: int = 0
+    end_index: int = 0
+    records: list[bytes] = []
+
+
+class RaftRequest(msgspec.Struct, array_like=True, gc=False):
+    """A one-way message between coordinators, as `raft.messages` encodes it."""
+
+    message: bytes
+
+
+HEARTBEAT = Api(10_250, "Heartbeat", HeartbeatRequest, HeartbeatResponse, members_only=True)
+RAFT = Api(10_400, "Raft", RaftRequest, Empty, members_only=True)

@@ -1,12 +1,14 @@
 """Cuts connections between the nodes of an `InProcessCluster`.
 
-All nodes share one process, so a connection is attributed to the node whose thread opened it. A thread belongs to the
-node that started it. All other threads are clients. While at least one cluster is running, this module wraps
-`Thread.start` and the two methods that open connections in order to track this.
+Each actor opens its connections through a connector from this module. The clients in the same process do not use a
+connector, so this module wraps `BlockingClient.connect` while at least one cluster is running.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import ssl
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -16,6 +18,9 @@ from unittest import mock
 
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.blocking import BlockingClient, BlockingConnection
+from rayqueue.net.connection import ClientConnection, Connector
+
+log = logging.getLogger(__name__)
 
 
 class Node(NamedTuple):
@@ -30,6 +35,7 @@ CLIENT = Node("client", 0)
 # Returns whether the link between two nodes is cut. It is called with both orders of the nodes.
 Cut = Callable[[Node, Node], bool]
 
+# LEGACY: only the threaded actors of version 0.1 need `running_as` and the wrapper of `Thread.start`.
 _thread_nodes: weakref.WeakKeyDictionary[threading.Thread, Node] = weakref.WeakKeyDictionary()
 
 
@@ -48,6 +54,14 @@ def running_as(node: Node) -> Iterator[None]:
         _thread_nodes[thread] = previous
 
 
+class _Link(NamedTuple):
+    """The ends of an open connection, and a thread-safe function that breaks the connection."""
+
+    source: Node
+    port: int
+    abort: Callable[[Any], None]
+
+
 class FaultyNetwork:
     """The links of one cluster.
 
@@ -59,48 +73,76 @@ class FaultyNetwork:
         self._node_at = node_at
         self._lock = threading.Lock()
         self._cuts: list[Cut] = []
-        self._connections: weakref.WeakKeyDictionary[BlockingConnection, tuple[Node, int]] = weakref.WeakKeyDictionary()
+        self._links: weakref.WeakKeyDictionary[Any, _Link] = weakref.WeakKeyDictionary()
 
     def attach(self) -> None:
-        """Starts tracking connections."""
-        _interceptor.add(self)
+        """Starts tracking the connections of clients."""
+        _client_interceptor.add(self)
 
     def detach(self) -> None:
-        """Stops tracking connections."""
-        _interceptor.remove(self)
+        """Stops tracking the connections of clients."""
+        _client_interceptor.remove(self)
 
     @contextmanager
     def cut(self, cut: Cut) -> Iterator[None]:
         """Breaks the matching connections and rejects new ones until the end of the block."""
         with self._lock:
             self._cuts = [*self._cuts, cut]
-            for exchange, (source, port) in list(self._connections.items()):
-                if self.is_cut(source, port):
-                    exchange.abort()
+            for connection, link in list(self._links.items()):
+                if self._is_cut(link.source, link.port):
+                    link.abort(connection)
         try:
             yield
         finally:
             with self._lock:
                 self._cuts = [other for other in self._cuts if other is not cut]
 
-    def is_cut(self, source: Node, port: int) -> bool:
-        """Returns whether `source` is cut off from the node that listens on `port`."""
+    def check_link(self, source: Node, port: int) -> None:
+        """Raises `BrokerNotAvailable` if `source` is cut off from the node that listens on `port`."""
+        if self._is_cut(source, port):
+            raise BrokerNotAvailable(f"Failed to connect to port {port}, because the test has cut this link.")
+
+    def track(self, connection: Any, source: Node, port: int, abort: Callable[[Any], None]) -> None:
+        """Remembers a new connection, and breaks it if its link was cut while it was being opened."""
+        with self._lock:
+            self._links[connection] = _Link(source, port, abort)
+            if self._is_cut(source, port):
+                abort(connection)
+
+    def _is_cut(self, source: Node, port: int) -> bool:
         cuts = self._cuts
         target = self._node_at(port) if cuts else None
         if target is None or target == source:
             return False
         return any(cut(source, target) or cut(target, source) for cut in cuts)
 
-    def track(self, exchange: BlockingConnection, source: Node, port: int) -> None:
-        """Remembers a new connection, and breaks it if its link was cut during the handshake."""
-        with self._lock:
-            self._connections[exchange] = source, port
-            if self.is_cut(source, port):
-                exchange.abort()
+
+class FaultyConnector(Connector):
+    """The connector of an actor on `node`. The other arguments are those of `Connector`."""
+
+    def __init__(
+        self, network: FaultyNetwork, node: Node, token: str, cluster_id: str, client_id: str, tls: ssl.SSLContext | None
+    ) -> None:
+        super().__init__(token, cluster_id, client_id, tls)
+        self._network = network
+        self._node = node
+
+    async def open_transport(self, connection: ClientConnection, host: str, port: int) -> None:
+        self._network.check_link(self._node, port)
+        await super().open_transport(connection, host, port)
+        loop = asyncio.get_running_loop()
+
+        def abort(opened: ClientConnection) -> None:
+            try:
+                loop.call_soon_threadsafe(opened.close)
+            except RuntimeError:
+                log.debug("The actor that opened %r has already stopped", opened)
+
+        self._network.track(connection, self._node, port, abort)
 
 
-class _Interceptor:
-    """Keeps the wrappers installed while at least one network is attached."""
+class _ClientInterceptor:
+    """Wraps `BlockingClient.connect` while at least one network is attached."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -119,26 +161,25 @@ class _Interceptor:
             if not self._networks:
                 self._patches.close()
 
-    def _check_link(self, channel: BlockingClient) -> None:
-        if any(network.is_cut(_current_node(), channel.port) for network in self._networks):
-            raise BrokerNotAvailable(f"Cannot reach {channel.address}: the test has cut this link.")
-
     def _install(self) -> None:
-        real_start, real_exchange = threading.Thread.start, BlockingClient.connect
+        real_connect = BlockingClient.connect
+
+        def connect(client: BlockingClient, *args: Any, **kwargs: Any) -> BlockingConnection:
+            for network in self._networks:
+                network.check_link(_current_node(), client.port)
+            connection = real_connect(client, *args, **kwargs)
+            for network in self._networks:
+                network.track(connection, _current_node(), client.port, BlockingConnection.abort)
+            return connection
+
+        self._patches.enter_context(mock.patch.object(BlockingClient, "connect", connect))
+        real_start = threading.Thread.start
 
         def start(thread: threading.Thread) -> None:
             _thread_nodes[thread] = _current_node()
             real_start(thread)
 
-        def exchange(channel: BlockingClient, *args: Any, **kwargs: Any) -> BlockingConnection:
-            self._check_link(channel)
-            opened = real_exchange(channel, *args, **kwargs)
-            for network in self._networks:
-                network.track(opened, _current_node(), channel.port)
-            return opened
-
         self._patches.enter_context(mock.patch.object(threading.Thread, "start", start))
-        self._patches.enter_context(mock.patch.object(BlockingClient, "connect", exchange))
 
 
-_interceptor = _Interceptor()
+_client_interceptor = _ClientInterceptor()

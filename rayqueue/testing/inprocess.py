@@ -7,7 +7,6 @@ import re
 import shutil
 import threading
 import time
-import uuid
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -19,12 +18,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from rayqueue.actors.actor import ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.driver import die
+from rayqueue.actors.process import exit_process
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
-from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json, write_json
+from rayqueue.actors.coordinator_directory import CoordinatorIdentity
+from rayqueue.actors.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.actors.replication.giving_way import GivesWay
 from rayqueue.actors.replication.partition_directories import NAME_MAX
 from rayqueue.actors.replication.replica_host import ReplicaHost
@@ -36,7 +37,7 @@ from rayqueue.protocol.index_entries import ENTRY
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log
 from rayqueue.testing.faulty_disk import FaultyDisk
-from rayqueue.testing.faulty_network import CLIENT, FaultyNetwork, Node, running_as
+from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node, running_as
 from rayqueue.testing.waiting import POLL_INTERVAL_S
 
 HOST = "127.0.0.1"
@@ -84,6 +85,7 @@ class InProcessCluster:
         self._coordinator_count = coordinators
         self._pool_size = replicas
         self._cluster_id = ""
+        self._member_token = ""
         self._coordinators: dict[int, Coordinator] = {}
         self._brokers: dict[int, Broker] = {}
         self._replicas: dict[tuple[int, int], ReplicaHost] = {}  # By broker id and slot.
@@ -131,11 +133,11 @@ class InProcessCluster:
         self._network.attach()
         identity = read_json(self.data_dir / "coordinator-0" / "identity.json", CoordinatorIdentity)
         self._cluster_id = identity.cluster_id if identity else ""
+        self._member_token = read_token(self.data_dir / MEMBER_TOKEN_FILE) or new_token()
         first = self._launch_coordinator(0)
         if not self._cluster_id:
             _wait_until_ready(first, timeout_s)
-            with running_as(Node("coordinator", 0)):
-                self._cluster_id = first.format(uuid.uuid4().hex)
+            self._cluster_id = first.format()
         # A coordinator can only become ready together with a majority, so launch all of them before waiting.
         for coordinator_id in range(1, self._coordinator_count):
             self._launch_coordinator(coordinator_id)
@@ -168,8 +170,7 @@ class InProcessCluster:
         The broker first hands the partitions that it leads to other replicas, as it does in a rolling restart.
         """
         self._stopped |= self._slots(broker_id)
-        with running_as(Node("broker", broker_id)):
-            self._brokers[broker_id].leave()
+        self._brokers[broker_id].controlled_shutdown()
         self._brokers.pop(broker_id).stop()
         if broker_id in self._groups:
             self._groups.pop(broker_id).stop()
@@ -339,41 +340,43 @@ class InProcessCluster:
 
     def _launch_coordinator(self, coordinator_id: int) -> Coordinator:
         options = CoordinatorOptions(
-            "inprocess",
-            str(self.data_dir),
-            HOST,
-            HOST,
-            self._config,
-            node_id=f"node-{coordinator_id}",
-            coordinator_id=coordinator_id,
-            cluster_id=self._cluster_id,
-            peers=self._coordinator_addresses(),
+            **self._common_options(coordinator_id), coordinator_id=coordinator_id, peers=self._coordinator_addresses()
         )
-        with running_as(Node("coordinator", coordinator_id)):
-            self._coordinators[coordinator_id] = Coordinator(options)
+        connector = partial(FaultyConnector, self._network, Node("coordinator", coordinator_id))
+        self._coordinators[coordinator_id] = Coordinator(options, connector_factory=connector)
         return self._coordinators[coordinator_id]
 
-    def _coordinator_addresses(self) -> tuple[tuple[int, tuple[str, int]], ...]:
-        return tuple((number, (HOST, one.port)) for number, one in self._coordinators.items() if one.port)
+    def _coordinator_addresses(self) -> dict[int, tuple[str, int]]:
+        return {number: (HOST, one.port) for number, one in self._coordinators.items() if one.port}
+
+    def _common_options(self, node: int) -> dict[str, Any]:
+        return {
+            "name": "inprocess",
+            "cluster_id": self._cluster_id,
+            "config": self._config,
+            "data_dir": str(self.data_dir),
+            "listen_host": HOST,
+            "advertised_host": HOST,
+            "member_token": self._member_token,
+            "node_id": f"node-{node}",
+        }
+
+    def _broker_connector(self, broker_id: int) -> ConnectorFactory:
+        return partial(FaultyConnector, self._network, Node("broker", broker_id))
 
     def _launch_broker(self, broker_id: int) -> None:
         options = BrokerOptions(
-            name="inprocess",
-            cluster_id=self._cluster_id,
+            **self._common_options(broker_id),
             broker_id=broker_id,
-            data_dir=str(self.data_dir),
-            listen_host=HOST,
-            advertised_host=HOST,
-            coordinators=tuple(address for _, address in self._coordinator_addresses()),
-            token=None,
-            config=self._config,
-            node_id=f"node-{broker_id}",
+            coordinators=tuple(self._coordinator_addresses().values()),
             pool_size=self._pool_size,
         )
-        with running_as(Node("broker", broker_id)):
-            self._brokers[broker_id] = Broker(
-                options, partial(self._launch_replica, options), partial(self._launch_group_coordinator, options)
-            )
+        self._brokers[broker_id] = Broker(
+            options,
+            partial(self._launch_replica, options),
+            partial(self._launch_group_coordinator, options),
+            connector_factory=self._broker_connector(broker_id),
+        )
 
     def _launch_replica(self, options: BrokerOptions, slot: int) -> None:
         key = (options.broker_id, slot)
@@ -384,12 +387,12 @@ class InProcessCluster:
     def _new_replica(self, options: BrokerOptions, slot: int) -> ReplicaHost:
         on_failure = partial(self._on_replica_failure, (options.broker_id, slot))
         with running_as(Node("broker", options.broker_id)):
-            return ReplicaHost(options, slot, on_failure, files=self._disks[options.broker_id])
+            return ReplicaHost(options, slot, on_failure, files=self._disks[options.broker_id], connector_factory=self._broker_connector(options.broker_id))
 
     def _on_replica_failure(self, key: tuple[int, int], error: BaseException) -> None:
         """Restarts a replica actor that exits to recover its log, as Ray would. Other failures end the process."""
         if not isinstance(error, GivesWay):
-            die(error)
+            exit_process(error)
         threading.Thread(target=self._restart_replica, args=(key, self._replicas.get(key)), daemon=True).start()
 
     def _restart_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
@@ -403,7 +406,7 @@ class InProcessCluster:
         broker_id = options.broker_id
         with self._starting, running_as(Node("broker", broker_id)):
             if (broker_id, GROUP_COORDINATOR_SLOT) not in self._stopped and broker_id not in self._groups:
-                self._groups[broker_id] = GroupCoordinator(options)
+                self._groups[broker_id] = GroupCoordinator(options, connector_factory=self._broker_connector(broker_id))
 
     def _wait_for_brokers(self, timeout_s: float) -> None:
         for broker in self._brokers.values():
@@ -414,7 +417,7 @@ class InProcessCluster:
             _wait_until_ready(self._replicas[key], timeout_s)
 
     def _all_coordinators_vote(self) -> bool:
-        return all(len(one.quorum.membership.voters) >= self._coordinator_count for one in self._coordinators.values())
+        return all(len(one.quorum_status().membership.voters) >= self._coordinator_count for one in self._coordinators.values())
 
     def _slots(self, broker_id: int) -> set[tuple[int, int]]:
         return {(broker_id, slot) for slot in (GROUP_COORDINATOR_SLOT, *range(self._pool_size))}

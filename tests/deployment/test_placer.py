@@ -1,81 +1,68 @@
-"""What a coordinator has started on the nodes of a Ray cluster; the nodes are played, so that there can be several."""
+"""The placement of brokers and coordinators on simulated Ray nodes."""
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
-from pathlib import Path
-from typing import Any
 
 import pytest
 
 import rayqueue
-from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.deployment import placer
+from rayqueue.actors.deployment import nodes, placer
 from rayqueue.actors.deployment.nodes import NodeReport
-from rayqueue.actors.options import CoordinatorOptions
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.testing import wait_until
-
-HOST = "127.0.0.1"
-WAIT_S = 20.0
+from tests.unit.actors.servers import HOST, MEMBER_TOKEN, Servers
 
 
-class Nodes:
-    """Nodes of a Ray cluster; those that hang do not answer."""
+def test_every_usable_node_gets_a_broker(tmp_path, monkeypatch):
+    alive, hung, without_rayqueue = ["a", "b", "c"], {"hung"}, {"bare"}
 
-    def __init__(self, directory: Path, *there: str) -> None:
-        self.there = list(there)
-        self.hanging: set[str] = set()
-        self.without: set[str] = set()  # no rayqueue is there
-        self._directory = directory
+    def probe_result(task: None, node_id: str, address: str, data_dir: str) -> NodeReport:
+        version = "" if node_id in without_rayqueue else rayqueue.__version__
+        return NodeReport(node_id, address, version, data_dir=f"{tmp_path}/{node_id}")
 
-    def play(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(placer, "alive_nodes", lambda: dict.fromkeys(self.there, HOST))
-        monkeypatch.setattr(placer, "ask", lambda nodes, *_: dict.fromkeys(nodes))
-        monkeypatch.setattr(placer, "answered", lambda asked, _: [one for one in asked if one not in self.hanging])
-        monkeypatch.setattr(placer, "report_of", self._report)
-
-    def _report(self, _: None, node_id: str, address: str, __: str) -> NodeReport:
-        version = "" if node_id in self.without else rayqueue.__version__
-        return NodeReport(node_id, address, version, data_dir=f"{self._directory}/{node_id}")
-
-
-def test_each_node_gets_a_broker_and_a_copy_of_the_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that joins later, beside another that hangs, and one on which rayqueue is installed only then."""
-    nodes = Nodes(tmp_path, "a", "b", "c")
-    nodes.play(monkeypatch)
-    brokers: dict[int, str] = {}
-    coordinators: dict[int, str] = {}
-
-    def start_coordinator(options: CoordinatorOptions, _: Any) -> None:
-        coordinators[options.coordinator_id] = options.node_id
-
-    options = CoordinatorOptions("c", f"{tmp_path}/a", HOST, HOST, BrokerConfig.parse(), brokers=None, node_id="a")
-    make_placer = partial(
+    monkeypatch.setattr(nodes, "alive_nodes", lambda: dict.fromkeys(alive, HOST))
+    monkeypatch.setattr(nodes, "start_probe", lambda *_: None)
+    monkeypatch.setattr(nodes, "finished", lambda tasks, _: [node_id for node_id in tasks if node_id not in hung])
+    monkeypatch.setattr(nodes, "probe_result", probe_result)
+    monkeypatch.setattr(placer, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(placer, "REPROBE_INTERVAL_S", 0.2)
+    brokers, coordinators = {}, {}
+    create_placer = partial(
         placer.RayPlacer,
-        start_broker=lambda options: brokers.update({options.broker_id: options.node_id}),
-        start_coordinator=start_coordinator,
+        start_broker=lambda options: brokers.update({options.node_id: options}),
+        start_coordinator=lambda options, _: coordinators.update({options.coordinator_id: options}),
     )
-    first = Coordinator(options, make_placer)
-    try:
-        wait_until(lambda: first.standing == "empty", WAIT_S)
-        first.format()
-        wait_until(lambda: len(brokers) == 3 and coordinators.keys() >= {1, 2}, WAIT_S)
-        assert sorted(brokers.values()) == ["a", "b", "c"]
-        # The first one may be asked for, too, until it has registered.
-        assert (coordinators[1], coordinators[2]) == ("b", "c")
-        nodes.hanging.add("hangs")
-        nodes.there += ["hangs", "joins"]
-        wait_until(lambda: "joins" in brokers.values(), WAIT_S)
-        assert "hangs" not in brokers.values()
-        nodes.hanging.clear()
-        wait_until(lambda: "hangs" in brokers.values(), WAIT_S)
-        nodes.without.add("bare")
-        nodes.there += ["bare"]
-        problems = wait_until(lambda: first.overview().problems, WAIT_S)
-        assert "bare" in problems[0] and "bare" not in brokers.values()
-        nodes.without.clear()
-        monkeypatch.setattr(first._placer, "_look_again_s", 0.0)  # a minute has passed
-        wait_until(lambda: "bare" in brokers.values() and not first.overview().problems, WAIT_S)
-    finally:
-        first.stop()
+    with closing(Servers(tmp_path / "a")) as servers:
+        first = servers.active_coordinator(create_placer=create_placer, node_id="a")
+        wait_until(lambda: brokers.keys() == {"a", "b", "c"} and coordinators.keys() >= {1, 2})
+        assert (coordinators[1].node_id, coordinators[2].node_id) == ("b", "c")
+        assert brokers["b"].member_token == coordinators[1].member_token == MEMBER_TOKEN
+
+        alive += ["hung", "new"]
+        wait_until(lambda: "new" in brokers)
+        assert "hung" not in brokers
+        hung.clear()
+        wait_until(lambda: "hung" in brokers)
+
+        alive += ["bare"]
+        (problem,) = wait_until(lambda: first.overview().problems)
+        assert "bare" in problem and "bare" not in brokers
+        without_rayqueue.clear()
+        wait_until(lambda: "bare" in brokers and not first.overview().problems)
+
+
+@pytest.mark.parametrize(
+    ("config", "loopback", "listen_host", "advertised_host"),
+    [
+        ({}, True, "127.0.0.1", "127.0.0.1"),
+        ({}, False, "10.0.0.5", "10.0.0.5"),
+        ({"listen.host": "0.0.0.0"}, False, "0.0.0.0", "10.0.0.5"),
+        ({"listen.host": "10.1.1.1"}, False, "10.1.1.1", "10.1.1.1"),
+        ({"advertised.host": "queue.example"}, False, "10.0.0.5", "queue.example"),
+    ],
+)
+def test_listen_and_advertised_hosts(config, loopback, listen_host, advertised_host):
+    options = nodes.node_options(NodeReport("node", "10.0.0.5"), BrokerConfig.parse(config), loopback)
+    assert (options["listen_host"], options["advertised_host"]) == (listen_host, advertised_host)

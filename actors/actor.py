@@ -1,0 +1,583 @@
+"""The base classes of the four actors.
+
+An actor runs one event loop on its own thread. The loop owns all sockets and all state, and it sends the heartbeats.
+Anything that can block runs on the actor's disk pool. The actors are plain Python objects, so that a test cluster can
+run many of them in one process. `deployment.ray_actors` runs them on Ray.
+
+A constructor never waits and raises no operational error, because Ray does not restart an actor whose constructor
+failed. The loop retries each step of the start until it succeeds, and `report` shows what it is waiting for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import errno
+import logging
+import os
+import ssl
+import threading
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from rayqueue.actors.coordinator_client import CoordinatorClient, MetadataLoader
+from rayqueue.actors.data_files import read_json, read_port, write_file, write_json
+from rayqueue.actors.options import Address, BrokerOptions, CoordinatorOptions, ProcessReport
+from rayqueue.actors.process import exit_process
+from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
+from rayqueue.backoff import doubled
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.coordination.metadata import ClusterState, Record
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ConfigError,
+    ProcessReplaced,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+    UnsupportedVersion,
+)
+from rayqueue.net.connection import Allocator, Connector
+from rayqueue.net.server import Server
+from rayqueue.protocol.api import Api, Identity
+from rayqueue.protocol.controller import Registered
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Options = TypeVar("Options", BrokerOptions, CoordinatorOptions)
+
+FailureHandler = Callable[[BaseException], None]
+# Takes the same arguments as `Connector`. Test clusters pass a factory for connectors that inject faults.
+ConnectorFactory = Callable[[str, str, str, "ssl.SSLContext | None"], Connector]
+
+CALL_TIMEOUT_S = 10.0
+STOP_TIMEOUT_S = 30.0
+REGISTER_TIMEOUT_S = 5.0
+RETRY_BACKOFF_S = 0.02
+RETRY_BACKOFF_MAX_S = 1.0
+PORT_RETRY_S = 0.1
+# An exiting predecessor frees its port within this time. After that, the port belongs to another program.
+PORT_WAIT_S = 10.0
+
+_BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def boot_ms() -> int:
+    """Returns the clock for deadlines, in milliseconds. It is monotonic and advances while the machine is suspended."""
+    return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
+
+
+def wall_ms() -> int:
+    """Returns the clock for timestamps and retention, in milliseconds since the epoch."""
+    return time.time_ns() // 1_000_000
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Returns a new event loop, from uvloop if it is installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
+class Actor(Generic[Options]):
+    """A server process with an event loop, a lock, a listener and a status.
+
+    A subclass implements `run` and calls `start` at the end of its constructor. Other threads may use only `start`,
+    `stop`, `report`, `ready`, `port` and the `call_` methods.
+
+    Args:
+        role: "coordinator", "broker", "replica" or "groups".
+        options: The actor's options.
+        member_id: The id of the broker or coordinator.
+        on_failure: Called when the actor must not continue, for example after an exception in a callback or a task.
+        connector_factory: Creates `connector`.
+        disk_threads: The maximum number of threads in `disk_pool`.
+        allocate: Allocates the memory for large requests.
+
+    Attributes:
+        incarnation: A random id that is different for every start.
+        ready: Set while the actor is running.
+        stopping: Whether the actor has stopped serving.
+    """
+
+    def __init__(
+        self,
+        role: str,
+        options: Options,
+        member_id: int,
+        on_failure: FailureHandler = exit_process,
+        connector_factory: ConnectorFactory = Connector,
+        disk_threads: int = 1,
+        allocate: Allocator = bytearray,
+    ) -> None:
+        config = options.config
+        self.role = role
+        self.options: Options = options
+        self.incarnation = uuid.uuid4().hex
+        self.on_failure = on_failure
+        self.ready = threading.Event()
+        self.stopping = False
+        self.loop = new_event_loop()
+        self.disk_pool = concurrent.futures.ThreadPoolExecutor(disk_threads, f"{role}-disk")
+        self._name = f"{role} {member_id}"
+        self._tls = TlsContexts(config)
+        self.connector = connector_factory(options.member_token, options.cluster_id, self._name, self._tls.client)
+        self.server = Server(
+            Identity("group coordinator" if role == "groups" else role, options.cluster_id, member_id, self.incarnation),
+            client_token=options.token,
+            member_token=options.member_token,
+            tls=self._tls.server,
+            max_request_bytes=config.socket_request_max_bytes,
+            max_in_flight=config.max_in_flight_requests,
+            queued_max_bytes=config.queued_max_bytes,
+            allocate=allocate,
+        )
+        self._started_ms = wall_ms()
+        self._status: tuple[str, BaseException | None] = ("starting", None)
+        self._locks: list[ProcessLock] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._closing: asyncio.Task[None] | None = None
+        self._stop_requested = asyncio.Event()
+        self._thread = threading.Thread(target=self._run_loop, name=f"{role}-{member_id}", daemon=True)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._name}, {self._status[0]})"
+
+    # Methods for subclasses to override
+
+    async def run(self) -> None:
+        """Brings the actor up. The task is cancelled when the actor stops. The loop continues if it returns."""
+        raise NotImplementedError
+
+    async def close(self) -> None:
+        """Releases the subclass's resources, also after an incomplete start.
+
+        The listener is closed and all tasks have ended. The lock is still held, and the disk pool is still available.
+        """
+
+    # Methods for any thread
+
+    @property
+    def port(self) -> int:
+        """The port that the actor listens on, or 0 before it does."""
+        return self.server.port
+
+    def start(self) -> None:
+        """Starts the event loop."""
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stops serving, waits for the disk operations in progress, and releases the lock and the port.
+
+        Raises:
+            RequestTimeout: The actor did not stop in time. It keeps its lock until it does.
+        """
+        try:
+            self.loop.call_soon_threadsafe(self._stop_requested.set)
+        except RuntimeError:
+            log.debug("The event loop of %r is already closed", self)
+        self._thread.join(STOP_TIMEOUT_S)
+        if self._thread.is_alive():
+            raise RequestTimeout(f"{self!r} did not stop within {STOP_TIMEOUT_S:g} s.")
+
+    def report(self) -> ProcessReport:
+        """Returns the actor's state without waiting for the event loop."""
+        state, error = self._status
+        return ProcessReport(
+            role=self.role,
+            pid=os.getpid(),
+            incarnation=self.incarnation,
+            state=state,
+            problem="" if error is None else str(error),
+            error=0 if error is None else error.code if isinstance(error, RayQueueError) else RayQueueError.code,
+            host=self.options.advertised_host,
+            port=self.port,
+            node_id=self.options.node_id,
+            directory=str(self.options.directory),
+            log_file=self.options.log_file,
+            started_ms=self._started_ms,
+        )
+
+    def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:
+        """Runs a coroutine function on the event loop and waits for its result.
+
+        Raises:
+            BrokerNotAvailable: The actor has stopped.
+            RequestTimeout: The coroutine did not finish in time, and was cancelled.
+        """
+
+        async def run() -> T:
+            return await function()
+
+        stopped = BrokerNotAvailable(f"The {self._name} has stopped.")
+        if self.stopping:
+            raise stopped
+        future = asyncio.run_coroutine_threadsafe(run(), self.loop)
+        if not concurrent.futures.wait([future], timeout_s).done and not future.cancelled() and future.cancel():
+            raise RequestTimeout(f"The {self._name} did not respond within {timeout_s:g} s.")
+        if future.cancelled():
+            raise stopped
+        return future.result()
+
+    def call_on_loop(self, function: Callable[[], T]) -> T:
+        """Runs a function on the event loop and waits for its result, like `call_coroutine`."""
+
+        async def run() -> T:
+            return function()
+
+        return self.call_coroutine(run)
+
+    # Status
+
+    def set_running(self) -> None:
+        """Reports that the actor is serving."""
+        self._status = "running", None
+        self.ready.set()
+
+    def set_waiting(self, reason: RayQueueError, level: int = logging.WARNING) -> None:
+        """Reports a condition that may pass by itself. `rayqueue.start` raises `reason` if it does not."""
+        self._set_problem("waiting", reason, level)
+
+    def set_failed(self, error: BaseException) -> None:
+        """Reports a condition that needs an operator."""
+        self._set_problem("failed", error, logging.ERROR)
+
+    def _set_problem(self, state: str, error: BaseException, level: int) -> None:
+        if str(error) != str(self._status[1]):
+            log.log(level, "The %s %s: %s", self._name, "has failed" if state == "failed" else "is waiting", error)
+        self.ready.clear()
+        self._status = state, error
+
+    # Helpers for the event loop
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Runs a background task until it returns or the actor stops. An exception in the task is fatal."""
+        task = self.loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+        if self.stopping:
+            task.cancel()
+        return task
+
+    def run_blocking(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        """Runs a function on the disk pool."""
+        return self.loop.run_in_executor(self.disk_pool, function, *args)
+
+    async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeats a step of the start until it raises no `RayQueueError`, and reports each error in the status."""
+        attempt = 0
+        while True:
+            try:
+                return await step()
+            except ProcessReplaced:
+                raise
+            except RayQueueError as error:
+                if error.retriable:
+                    self.set_waiting(error)
+                else:
+                    self.set_failed(error)
+            await asyncio.sleep(doubled(RETRY_BACKOFF_S, attempt, RETRY_BACKOFF_MAX_S))
+            attempt += 1
+
+    async def acquire_lock(self, paths: Sequence[Path]) -> Path:
+        """Takes the first free one of several locks, waiting if necessary, and returns its path.
+
+        The actor holds the lock until it has stopped.
+        """
+        locks = [ProcessLock(path) for path in paths]
+        self._locks += locks
+
+        def try_acquire() -> ProcessLock | None:
+            return next((lock for lock in locks if lock.try_acquire()), None)
+
+        while (acquired := await self.retry(lambda: self.run_blocking(try_acquire))) is None:
+            holders = await self.run_blocking(lambda: [lock.holder() for lock in locks])
+            user = f"process {holders[0].process.pid}" if holders[0] else "another process"
+            self.set_waiting(StorageError(f"{paths[0]} is locked by {user}."), logging.INFO)
+            await wait_for_exit(holders)
+        self._status = "starting", None
+        return acquired.path
+
+    async def listen(self, name: str, configured_port: int) -> None:
+        """Starts the listener, on the same port as in the previous run so that addresses stay valid.
+
+        The caller must hold the actor's lock.
+
+        Args:
+            name: The name of the file in `ports/` that stores the port.
+            configured_port: The port from the settings, or 0. The actor waits for this port indefinitely.
+        """
+        await self.retry(lambda: self.run_blocking(self._tls.load))
+        await self.retry(lambda: self._listen(self.options.directory / "ports" / name, configured_port))
+
+    async def _listen(self, port_file: Path, configured_port: int) -> None:
+        host = self.options.listen_host
+        stored_port = await self.run_blocking(read_port, port_file)
+        port = configured_port or stored_port
+        deadline = self.loop.time() + PORT_WAIT_S
+        while True:
+            try:
+                await self.server.listen(host, port)
+                break
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise StorageError(
+                        f"Failed to listen on {host}:{port}: {error}. Set listen.host to an address of this node."
+                    ) from error
+            self.set_waiting(StorageError(f"Port {port} on {host} is in use by another program."))
+            await asyncio.sleep(PORT_RETRY_S)
+            if not configured_port and self.loop.time() >= deadline:
+                log.warning("Port %d is still in use, so the %s moves to another port", port, self._name)
+                port = 0
+        if self.port != stored_port:
+            try:
+                await self.run_blocking(write_file, port_file, b"%d\n" % self.port)
+            except StorageError:
+                self.server.close()
+                raise
+
+    def halt(self, error: RayQueueError) -> None:
+        """Stops serving permanently and reports why. The process keeps its lock, because a restart would not help."""
+        self.set_failed(error)
+        self._begin_closing()
+
+    # The event loop
+
+    def _run_loop(self) -> None:
+        self.loop.set_exception_handler(self._handle_loop_exception)
+        try:
+            self.loop.run_until_complete(self._main())
+        except BaseException as error:
+            self.on_failure(error)
+        finally:
+            self.loop.close()
+            # The lock must outlast every disk operation, or a successor could write to the same files concurrently.
+            self.disk_pool.shutdown(wait=True)
+            for lock in self._locks:
+                lock.release()
+
+    async def _main(self) -> None:
+        self._heartbeat()
+        self.spawn(self.run())
+        await self._stop_requested.wait()
+        await self._begin_closing()
+        await _cancel(asyncio.all_tasks() - {asyncio.current_task()})
+        await asyncio.sleep(0)  # Closed transports release their sockets in the next iteration.
+
+    def _heartbeat(self) -> None:
+        for lock in self._locks:
+            lock.heartbeat()
+        self.loop.call_later(self.options.config.broker_heartbeat_interval_ms / 1000, self._heartbeat)
+
+    def _begin_closing(self) -> asyncio.Task[None]:
+        async def close() -> None:
+            self.server.close()
+            await _cancel(set(self._tasks))
+            self.server.close()  # A task may have opened the listener before it was cancelled.
+            await self.close()
+
+        if self._closing is None:
+            self.stopping = True
+            self.ready.clear()
+            self._closing = self.loop.create_task(close())
+        return self._closing
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.on_failure(error)
+
+    def _handle_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        # The loop also reports errors of single sockets here. A peer must not be able to end the process with them.
+        if error is None or any(key in context for key in ("transport", "protocol", "socket", "future")):
+            log.warning("%s: %r", context["message"], error)
+        else:
+            self.on_failure(error)
+
+
+async def _cancel(tasks: set[Any]) -> None:
+    """Cancels tasks and waits for them. It repeats, because `asyncio.wait_for` can lose a cancellation before 3.12."""
+    while tasks:
+        for task in tasks:
+            task.cancel()
+        _, tasks = await asyncio.wait(tasks, timeout=1.0)
+
+
+class TlsContexts:
+    """The TLS contexts for accepted and for outgoing connections. Both are None if `security.protocol` is PLAINTEXT."""
+
+    def __init__(self, config: BrokerConfig) -> None:
+        self._config = config
+        enabled = config.security_protocol == "SSL"
+        self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if enabled else None
+        self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if enabled else None
+
+    def load(self) -> None:
+        """Reads the certificates and the key.
+
+        Raises:
+            ConfigError: A file is missing, unreadable or invalid, or the key does not match the certificate.
+        """
+        if self.server is None or self.client is None:
+            return
+        config = self._config
+        certificate, key, ca = config.ssl_certificate_location, config.ssl_key_location, config.ssl_ca_location
+        assert certificate is not None
+        try:
+            # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
+            self.server.load_cert_chain(certificate, key, password="")
+        except OSError as error:
+            raise ConfigError(
+                f"Failed to load ssl.certificate.location={certificate} with ssl.key.location={key}: {error}. Every "
+                "node needs a PEM certificate and its unencrypted private key at these paths."
+            ) from error
+        try:
+            if ca is None:
+                self.client.load_default_certs()
+            else:
+                self.client.load_verify_locations(ca)
+        except OSError as error:
+            raise ConfigError(
+                f"Failed to load ssl.ca.location={ca}: {error}. Every node needs a PEM file at this path."
+            ) from error
+
+
+class KnownCoordinators(msgspec.Struct):
+    """The content of a broker's `coordinators.json`. The addresses in a restarted actor's options may be outdated."""
+
+    addresses: list[Address]
+
+
+class BrokerActor(Actor[BrokerOptions]):
+    """An actor that belongs to a broker: the broker itself, a replica actor or a group coordinator.
+
+    It registers with the active coordinator at every start, sends heartbeats and follows the metadata log. A typical
+    `run` calls `acquire_lock`, `listen`, `register` and `set_running`. The keyword arguments are those of `Actor`.
+
+    Args:
+        applies_in_background: Whether the actor finishes acting on metadata after `on_metadata` has returned. Such an
+            actor calls `coordinator.report_applied` itself.
+
+    Attributes:
+        metadata: The actor's copy of the cluster metadata.
+        coordinator: The client for the active coordinator.
+        registered: Whether `metadata` contains this incarnation's registration.
+    """
+
+    def __init__(
+        self, role: str, options: BrokerOptions, *, applies_in_background: bool = False, **keywords: Any
+    ) -> None:
+        super().__init__(role, options, options.broker_id, **keywords)
+        self.metadata = MetadataLoader(options.config.topic_defaults, self._metadata_loaded, self.halt)
+        self.coordinator = CoordinatorClient(
+            self.connector, self.incarnation, options.config, self.metadata, self.spawn
+        )
+        self.registered = False
+        self._applies_in_background = applies_in_background
+        self._registration_index = 0
+        self._coordinator_addresses: list[Address] = []
+        self._supervisor = Supervisor(self.supervised_processes, options.config.process_hang_timeout_ms)
+
+    # Methods for subclasses to override
+
+    def registered_incarnation(self, state: ClusterState) -> str | None:
+        """Returns the incarnation that is registered in this actor's place, or None if there is none."""
+        raise NotImplementedError
+
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        """Handles a change of the metadata. The first call is made when the metadata contains the registration.
+
+        Args:
+            state: The metadata, which already includes `records`.
+            records: The new records. They always form whole commands.
+            index: The index of the next record in the metadata log.
+            is_snapshot: Whether the actor must rebuild its view from `state` and ignore `records`. This is true for
+                the first call, and after the actor has fallen far behind. `state` can then be a new object.
+        """
+
+    def supervised_processes(self) -> list[Supervised]:
+        """Returns the processes that `start_supervisor` supervises. It is called on the supervisor's thread."""
+        return [Supervised(self.options.broker_lock)]
+
+    # Starting and stopping
+
+    def start_supervisor(self) -> None:
+        """Starts supervising other processes of this node."""
+        self._supervisor.start()
+
+    def stop(self) -> None:
+        """Stops the supervisor and the actor. The supervised processes keep running."""
+        self._supervisor.stop()
+        super().stop()
+
+    def report(self) -> ProcessReport:
+        """Returns the actor's state without waiting for the event loop."""
+        report = super().report()
+        if report.state == "running" and (error := self._supervisor.error) is not None:
+            report.state, report.error = "failed", RayQueueError.code
+            report.problem = f"Failed to start or stop another process of this node: {error}"
+        return report
+
+    async def register(self, api: Api[T, Registered], request: T) -> None:
+        """Registers this incarnation, with retries, and returns after the first call of `on_metadata`.
+
+        The caller must hold the actor's lock.
+        """
+        stored = await self.run_blocking(self._read_coordinator_addresses)
+        self.coordinator.start([*self.options.coordinators, *stored])
+        response = await self.retry(lambda: self.coordinator.call(api, request, REGISTER_TIMEOUT_S))
+        self._registration_index = response.index
+        self.coordinator.open_session()
+        while not self.registered:
+            await self.metadata.wait_for(self.metadata.index + 1, REGISTER_TIMEOUT_S)
+
+    def _metadata_loaded(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        if index < self._registration_index or self.stopping:
+            return
+        incarnation = self.registered_incarnation(state)
+        if incarnation != self.incarnation:
+            # This process holds the lock, so the other registration is a late request of a process that has exited,
+            # or the place no longer exists. The coordinator rejects this incarnation from now on.
+            error = ProcessReplaced(f"The coordinator has replaced the registration of this {self.role} process.")
+            self.halt(error)
+            self.on_failure(error)
+            return
+        self._update_coordinator_addresses(state)
+        is_first, self.registered = not self.registered, True
+        self.on_metadata(state, records, index, is_snapshot or is_first)
+        if not self._applies_in_background:
+            self.coordinator.report_applied(index)
+
+    # The addresses of the coordinators
+
+    def _update_coordinator_addresses(self, state: ClusterState) -> None:
+        addresses = sorted((record.host, record.port) for record in state.coordinators.values())
+        if addresses != self._coordinator_addresses:
+            self._coordinator_addresses = addresses
+            self.coordinator.set_addresses(addresses)
+            if self.role == "broker":
+                self.spawn(self._save_coordinator_addresses(addresses))
+
+    async def _save_coordinator_addresses(self, addresses: list[Address]) -> None:
+        path = self.options.directory / "coordinators.json"
+        try:
+            await self.run_blocking(write_json, path, KnownCoordinators(addresses))
+        except StorageError as error:  # The older addresses may still be enough.
+            log.warning("Failed to save the addresses of the coordinators: %s", error)
+
+    def _read_coordinator_addresses(self) -> list[Address]:
+        try:
+            known = read_json(self.options.directory / "coordinators.json", KnownCoordinators)
+        except (StorageError, UnsupportedVersion) as error:  # The file is only a cache.
+            log.warning("Ignored the stored addresses of the coordinators: %s", error)
+            return []
+        return known.addresses if known else []

@@ -1,0 +1,170 @@
+"""A coordinator's directory, which holds one replica of the metadata log.
+
+    <data_dir>/coordinator-<id>/
+      lock
+      identity.json         the cluster id, and the directory id that identifies this replica in the Raft quorum
+      coordinators.json     the last known addresses of the coordinators
+      ports/coordinator
+      metadata/             see `raft.storage`
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from rayqueue.actors.data_files import read_json, write_json
+from rayqueue.actors.options import Address
+from rayqueue.errors import ClusterMismatch, RayQueueError
+from rayqueue.raft.log import RaftLog
+from rayqueue.raft.messages import Membership, Voter, first_entries
+from rayqueue.raft.storage import RaftStorage, open_or_rejoin, read_state
+from rayqueue.storage.files import FileSystem, OsFiles
+
+log = logging.getLogger(__name__)
+
+
+class CoordinatorIdentity(msgspec.Struct, frozen=True):
+    """The content of `identity.json`. The cluster id is empty until the metadata log has committed it."""
+
+    cluster_id: str
+    directory_id: str
+
+
+class CoordinatorAddresses(msgspec.Struct, frozen=True):
+    """The content of `coordinators.json`: the addresses by coordinator id, as of a metadata index."""
+
+    index: int
+    addresses: dict[int, Address]
+
+
+class CoordinatorDirectory:
+    """The files of a coordinator. All methods block, and the caller must hold the directory's lock.
+
+    Attributes:
+        identity: The stored identity, after `load`.
+        addresses: The stored addresses, after `load`.
+    """
+
+    def __init__(self, files: FileSystem, path: Path, coordinator_id: int) -> None:
+        self.identity = CoordinatorIdentity("", "")
+        self.addresses = CoordinatorAddresses(0, {})
+        self._files = files
+        self._path = path
+        self._coordinator_id = coordinator_id
+        self._storage: RaftStorage | None = None
+
+    @property
+    def voter(self) -> Voter:
+        """The identity of this replica in the quorum."""
+        return Voter(self._coordinator_id, self.identity.directory_id)
+
+    def load(self, cluster_id: str) -> None:
+        """Reads the small files, and gives a new directory its identity.
+
+        Args:
+            cluster_id: The cluster that the directory must belong to, or "" for any.
+
+        Raises:
+            ClusterMismatch: The directory belongs to another cluster.
+            StorageError: A file cannot be read or written.
+        """
+        identity = read_json(self._path / "identity.json", CoordinatorIdentity)
+        if identity is None:
+            self._new_directory_id()
+        elif cluster_id and identity.cluster_id not in ("", cluster_id):
+            raise ClusterMismatch(
+                f"{self._path} belongs to cluster {identity.cluster_id}, not {cluster_id}. Use another data directory."
+            )
+        else:
+            self.identity = identity
+        self.addresses = read_json(self._path / "coordinators.json", CoordinatorAddresses) or self.addresses
+
+    def open_log(self, create_cluster: bool) -> RaftStorage:
+        """Opens the metadata log. This changes `voter` if the log was corrupt and has to be replicated again.
+
+        Args:
+            create_cluster: Whether an empty log starts a new quorum with this replica as its only voter.
+
+        Raises:
+            StorageError: The disk failed, or the log is corrupt and no majority of other voters is known.
+            UnsupportedVersion: Another release wrote the log.
+        """
+        self.close_log()
+        entries = first_entries(Membership((self.voter,))) if create_cluster else []
+        must_exist = bool(self.identity.cluster_id)
+        _, self._storage = open_or_rejoin(
+            self._files, self._path / "metadata", self.voter, entries, must_exist, self._new_directory_id
+        )
+        return self._storage
+
+    def close_log(self) -> None:
+        """Closes the metadata log if it is open."""
+        storage, self._storage = self._storage, None
+        if storage is not None:
+            storage.close()
+
+    def save_cluster_id(self, cluster_id: str) -> None:
+        """Records the committed cluster id. From then on, a missing log counts as lost instead of new."""
+        self._save_identity(CoordinatorIdentity(cluster_id, self.identity.directory_id))
+
+    def save_addresses(self, addresses: CoordinatorAddresses) -> None:
+        """Records the addresses of the coordinators."""
+        write_json(self._path / "coordinators.json", addresses)
+        self.addresses = addresses
+
+    def _new_directory_id(self) -> Voter:
+        self._save_identity(CoordinatorIdentity(self.identity.cluster_id, uuid.uuid4().hex))
+        return self.voter
+
+    def _save_identity(self, identity: CoordinatorIdentity) -> None:
+        write_json(self._path / "identity.json", identity)
+        self.identity = identity
+
+
+class MetadataReplica(msgspec.Struct, frozen=True):
+    """A summary of a coordinator's directory.
+
+    Attributes:
+        voter: Its identity in the quorum.
+        end: The epoch and the index of the last entry, or (-1, -1) if the log is unreadable.
+        membership: The newest membership in the log.
+    """
+
+    voter: Voter
+    end: tuple[int, int]
+    membership: Membership
+
+
+def inspect_replica(data_dir: str, coordinator_id: int) -> MetadataReplica:
+    """Reads a coordinator's directory without changing it. The directory may be in use."""
+    path = Path(data_dir, f"coordinator-{coordinator_id}")
+    voter = Voter(coordinator_id, "")
+    try:
+        identity = read_json(path / "identity.json", CoordinatorIdentity)
+        voter = Voter(coordinator_id, identity.directory_id if identity else "")
+        raft_log = RaftLog(read_state(OsFiles(), path / "metadata"))
+    except (OSError, RayQueueError) as error:
+        log.warning("Failed to read %s: %s", path, error)
+        return MetadataReplica(voter, (-1, -1), Membership())
+    return MetadataReplica(voter, (raft_log.last_epoch, raft_log.end), raft_log.membership)
+
+
+def choose_replicas(replicas: Iterable[MetadataReplica]) -> dict[int, MetadataReplica]:
+    """Returns the directory to start for each coordinator id.
+
+    Two directories have the same id if a coordinator was replaced and its node came back later. Starting the replaced
+    one is safe, because its vote does not count, but the quorum could then lack a majority. The most advanced log
+    decides which directory is the voter, because it contains every membership change that a majority has accepted.
+    """
+    candidates = list(replicas)
+    membership = max(candidates, key=lambda replica: replica.end).membership
+
+    def rank(replica: MetadataReplica) -> tuple[bool, bool, tuple[int, int]]:
+        return replica.voter in membership.voters, replica.voter in membership.learners, replica.end
+
+    return {replica.voter.coordinator_id: replica for replica in sorted(candidates, key=rank)}

@@ -1,0 +1,354 @@
+"""The Ray actor classes, and the functions that start, find, call and kill them.
+
+Every actor is detached, reserves no CPU, and is pinned to the node that has its data. Ray restarts its process
+indefinitely. If the node is lost, the placer starts the actor again wherever its directory reappears. A handle can be
+stale and a call can hang, so every call has a timeout, and no safety rule depends on one.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import re
+import time
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+import ray
+import ray._private.state
+import ray.exceptions
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
+from rayqueue.actors.options import (
+    ActorOptions,
+    Address,
+    BrokerOptions,
+    ClusterOverview,
+    CoordinatorOptions,
+    ProcessReport,
+    broker_name,
+    coordinator_name,
+    group_coordinator_name,
+    replica_name,
+)
+from rayqueue.actors.process import set_up_process
+from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
+
+log = logging.getLogger(__name__)
+
+NAMESPACE = "rayqueue"
+CALL_TIMEOUT_S = 10.0
+REPORT_TIMEOUT_S = 3.0
+JOIN_TIMEOUT_S = 1.0
+# `report` must be answered while a slow call such as `stop` is in progress.
+MAX_CONCURRENCY = 4
+
+# Ray runs workers at nice 15 by default, and an unprivileged process cannot undo that. A server would wait behind every
+# task and miss its heartbeats. The variable is only set where it is needed, because it delays the start of a process.
+NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
+
+_CLUSTER_NAME = re.compile(r"[a-zA-Z0-9._-]{1,100}")
+_ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica)(?:-(\d+))?)?")
+
+
+class _RayActor:
+    """Exposes a server to Ray.
+
+    The servers cannot be Ray actors themselves, because Ray would run a class with coroutine methods on its own event
+    loop. Each subclass imports its server in the constructor, so that a process loads only the code that it runs.
+    """
+
+    _server: Any
+
+    def report(self) -> ProcessReport:
+        return self._server.report()
+
+    def stop(self) -> None:
+        self._server.stop()
+
+
+class Coordinator(_RayActor):
+    def __init__(self, options: CoordinatorOptions, nodes: list[NodeReport]) -> None:
+        from rayqueue.actors import coordinator
+        from rayqueue.actors.deployment.placer import RayPlacer
+
+        set_up_process(options.log_file, options.log_level)
+        placer = partial(RayPlacer, start_broker=start_broker, start_coordinator=start_coordinator, nodes=nodes)
+        self._server = coordinator.Coordinator(options, placer)
+
+    def format(self) -> None:
+        self._server.format()
+
+    def join(self, cluster_id: str, addresses: dict[int, Address]) -> None:
+        self._server.join(cluster_id, addresses)
+
+    def introduce(self, addresses: dict[int, Address]) -> None:
+        self._server.introduce(addresses)
+
+    def overview(self) -> ClusterOverview | str:
+        """Returns the overview, or the reason why there is none. Ray would log an exception from every standby."""
+        try:
+            return self._server.overview()
+        except (BrokerNotAvailable, RequestTimeout) as error:
+            return str(error)
+
+    def request_brokers(self, brokers: int | None) -> None:
+        self._server.placer.request_brokers(brokers)
+
+    def stop_placing(self) -> None:
+        self._server.placer.stop()
+
+
+class Broker(_RayActor):
+    def __init__(self, options: BrokerOptions) -> None:
+        from rayqueue.actors import broker
+
+        set_up_process(options.log_file, options.log_level)
+        self._server = broker.Broker(options, partial(start_replica, options), partial(start_group_coordinator, options))
+
+    def controlled_shutdown(self, timeout_s: float) -> int:
+        return self._server.controlled_shutdown(timeout_s)
+
+
+class PartitionReplica(_RayActor):
+    def __init__(self, options: BrokerOptions, number: int) -> None:
+        from rayqueue.actors import partition_replica
+
+        set_up_process(options.log_file, options.log_level)
+        self._server = partition_replica.PartitionReplica(options, number)
+
+
+class GroupCoordinator(_RayActor):
+    def __init__(self, options: BrokerOptions) -> None:
+        from rayqueue.actors import group_coordinator
+
+        set_up_process(options.log_file, options.log_level)
+        self._server = group_coordinator.GroupCoordinator(options)
+
+
+# Names
+
+
+class ActorName(NamedTuple):
+    """The parts of an actor's name.
+
+    Attributes:
+        role: "coordinator", "broker", "replica" or "groups".
+        member_id: The id of the coordinator or broker.
+        number: The number of a replica actor, or -1.
+    """
+
+    role: str
+    member_id: int
+    number: int
+
+    @classmethod
+    def parse(cls, name: str) -> ActorName:
+        """Splits a name that `actor_names` returned."""
+        match = _ACTOR_NAME.fullmatch(name)
+        assert match is not None, name
+        return cls(match[3] or match[1], int(match[2]), int(match[4] or -1))
+
+
+def check_cluster_name(name: str) -> None:
+    """Raises `ConfigError` if `name` is not a valid cluster name."""
+    if not isinstance(name, str) or not _CLUSTER_NAME.fullmatch(name) or name in (".", ".."):
+        hint = " To connect to an address, use bootstrap_servers or --bootstrap-servers." if ":" in str(name) else ""
+        raise ConfigError(
+            f"Invalid cluster name {name!r}. A name has 1 to 100 letters, digits, dots, underscores or hyphens.{hint}"
+        )
+
+
+def _all_actor_names() -> list[str]:
+    actors = ray.util.list_named_actors(all_namespaces=True)
+    return sorted(one["name"] for one in actors if one["namespace"] == NAMESPACE and _ACTOR_NAME.fullmatch(one["name"]))
+
+
+def actor_names(cluster: str) -> list[str]:
+    """Returns the names of a cluster's actors."""
+    return [name for name in _all_actor_names() if name.startswith(cluster + "/")]
+
+
+def cluster_names() -> list[str]:
+    """Returns the names of the clusters that have at least one actor."""
+    return sorted({name.partition("/")[0] for name in _all_actor_names()})
+
+
+def pending_actor_names() -> set[str]:
+    """Returns the names of the actors whose first process has not started yet."""
+    actors = ray._private.state.actors().values()
+    return {actor["Name"] for actor in actors if actor["State"] in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")}
+
+
+def actor_pids(cluster: str) -> set[tuple[str, int]]:
+    """Returns the node id and the pid of each of a cluster's actors, including those that do not respond."""
+    names = set(actor_names(cluster))
+    return {
+        (actor["Address"]["NodeID"], actor["Pid"])
+        for actor in ray._private.state.actors().values()
+        if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD"
+    }
+
+
+# Finding and calling actors
+
+
+def find(name: str) -> Any | None:
+    """Returns the handle of an actor, or None if there is no actor with this name. The actor may be restarting."""
+    for _ in range(2):
+        try:
+            handle = ray.get_actor(name, NAMESPACE)
+        except ValueError:
+            return None
+        if ray._private.state.actors(handle._ray_actor_id.hex()).get("State") != "DEAD":
+            return handle
+        # The handle came from this process's cache. Killing the dead actor again removes it from there.
+        kill(handle)
+    return None
+
+
+def find_each(names: Iterable[str]) -> dict[str, Any]:
+    """Returns the handles of the named actors that exist, by name."""
+    return {name: handle for name in names if (handle := find(name)) is not None}
+
+
+def find_all(cluster: str, role: str) -> dict[str, Any]:
+    """Returns the handles of a cluster's actors with one role, by name."""
+    return find_each(name for name in actor_names(cluster) if ActorName.parse(name).role == role)
+
+
+def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+    """Calls a method of an actor and returns its result.
+
+    Raises:
+        RayQueueError: The method raised this error.
+        RequestTimeout: The actor did not respond in time.
+        BrokerNotAvailable: The actor is dead or restarting.
+    """
+    return _result(getattr(handle, method).remote(*args), method, timeout_s)
+
+
+def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
+    """Calls a method of several actors concurrently, and returns the results of the successful calls by name.
+
+    Failures are logged at `level`.
+    """
+    references = {name: getattr(handle, method).remote(*args) for name, handle in handles.items()}
+    deadline = time.monotonic() + timeout_s
+    results = {}
+    for name, reference in references.items():
+        try:
+            results[name] = _result(reference, method, max(0.01, deadline - time.monotonic()))
+        except RayQueueError as error:
+            log.log(level, "Failed to call %s on %s: %s", method, name, first_line(error))
+    return results
+
+
+def reports(handles: dict[str, Any]) -> dict[str, ProcessReport]:
+    """Returns the reports of the actors that respond, by name."""
+    return call_all(handles, "report", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
+
+
+def _result(reference: Any, method: str, timeout_s: float) -> Any:
+    try:
+        return ray.get(reference, timeout=timeout_s)
+    except ray.exceptions.RayTaskError as error:
+        if isinstance(error.cause, RayQueueError):
+            raise type(error.cause)(str(error.cause)) from error
+        raise RayQueueError(f"The actor call {method} failed: {error.cause!r}") from error
+    except ray.exceptions.GetTimeoutError:
+        raise RequestTimeout(f"The actor call {method} timed out.") from None
+    except ray.exceptions.RayError as error:
+        raise BrokerNotAvailable(f"Cannot reach an actor: {first_line(error)}") from error
+
+
+def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview:
+    """Calls all coordinators concurrently, and returns the overview of the first active one that responds.
+
+    Raises:
+        BrokerNotAvailable: No active coordinator responded in time.
+    """
+    pending = [handle.overview.remote() for handle in coordinators]
+    deadline = time.monotonic() + timeout_s
+    reason = f"No coordinator responded within {timeout_s:g} s."
+    while pending:
+        done, pending = ray.wait(pending, num_returns=1, timeout=max(0.0, deadline - time.monotonic()))
+        if not done:
+            break
+        try:
+            result = _result(done[0], "overview", timeout_s)
+        except RayQueueError as error:
+            result = str(error)
+        if isinstance(result, ClusterOverview):
+            return result
+        reason = result
+    raise BrokerNotAvailable(reason)
+
+
+# Starting and killing actors
+
+
+def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> Any | None:
+    """Starts an actor without waiting for it. Returns its handle, or None if the name is already in use."""
+    if find(name) is not None:
+        return None
+    log_name = name.partition("/")[2].replace("/", "-")
+    options = dataclasses.replace(options, log_file=f"{options.data_dir}/logs/{log_name}.log")
+    remote: Any = ray.remote(actor_class)
+    configured = remote.options(
+        num_cpus=0,
+        max_restarts=-1,
+        max_task_retries=0,
+        max_concurrency=MAX_CONCURRENCY,
+        name=name,
+        namespace=NAMESPACE,
+        lifetime="detached",
+        scheduling_strategy=NodeAffinitySchedulingStrategy(options.node_id, soft=False),
+        runtime_env=runtime_env(options.python_path, NORMAL_PRIORITY if options.workers_are_niced else None),
+    )
+    try:
+        return configured.remote(options, *args)
+    except ray.exceptions.ActorAlreadyExistsError:
+        return None
+
+
+def start_coordinator(options: CoordinatorOptions, nodes: list[NodeReport]) -> Any | None:
+    """Starts a coordinator. Returns its handle, or None if it already exists.
+
+    Args:
+        options: The coordinator's options.
+        nodes: The nodes that have already been probed, which saves its placer from probing them again.
+    """
+    name = coordinator_name(options.name, options.coordinator_id)
+    created = _start(Coordinator, name, options, nodes)
+    if created is None and options.cluster_id and (handle := find(name)) is not None:
+        # If the first coordinator has lost its directory, Ray has restarted it without the cluster id.
+        try:
+            call(handle, "join", options.cluster_id, options.peers, timeout_s=JOIN_TIMEOUT_S)
+        except RayQueueError as error:
+            log.debug("Failed to call join on %s: %s", name, error)
+    return created
+
+
+def start_broker(options: BrokerOptions) -> None:
+    """Starts a broker and its replica actors. The broker would start them too, but one process start later."""
+    _start(Broker, broker_name(options.name, options.broker_id), options)
+    for slot in range(options.pool_size):
+        start_replica(options, slot)
+
+
+def start_replica(options: BrokerOptions, number: int) -> None:
+    """Starts a replica actor of a broker, unless it exists."""
+    _start(PartitionReplica, replica_name(options.name, options.broker_id, number), options, number)
+
+
+def start_group_coordinator(options: BrokerOptions) -> None:
+    """Starts the group coordinator of a broker, unless it exists."""
+    _start(GroupCoordinator, group_coordinator_name(options.name, options.broker_id), options)
+
+
+def kill(handle: Any, restart: bool = False) -> None:
+    """Kills an actor's process without waiting for it. Unless Ray restarts it, its name is free immediately."""
+    ray.kill(handle, no_restart=not restart)

@@ -1,0 +1,159 @@
+"""Builds the result of `rayqueue.status` from the coordinator's overview and the reports of all actors."""
+
+from __future__ import annotations
+
+from rayqueue.actors.deployment import ray_actors
+from rayqueue.actors.deployment.lifecycle import overview
+from rayqueue.actors.deployment.nodes import alive_nodes
+from rayqueue.actors.deployment.ray_actors import ActorName
+from rayqueue.actors.options import (
+    ClusterOverview,
+    ProcessReport,
+    broker_name,
+    coordinator_name,
+    group_coordinator_name,
+    replica_name,
+)
+from rayqueue.client.admin.cluster_status import (
+    ClusterStatus,
+    PartitionStatus,
+    ProcessStatus,
+    TopicStatus,
+    partition_problems,
+    process_problems,
+)
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.coordination.placement import UNRESPONSIVE_MS
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import TopicInfo
+
+OVERVIEW_TIMEOUT_S = 5.0
+
+# The order in which the processes of one broker are listed.
+_ROLE_ORDER = ("coordinator", "broker", "replica", "standby", "groups")
+
+
+def collect_status(name: str) -> ClusterStatus:
+    """Returns the status of a cluster. Without an active coordinator, it lists only the processes.
+
+    Raises:
+        ClusterNotRunning: There is no cluster with this name.
+    """
+    problems: list[str] = []
+    cluster = None
+    try:
+        cluster = overview(name, OVERVIEW_TIMEOUT_S)
+    except BrokerNotAvailable as error:
+        problems.append(f"The coordinator is not responding, so the topics are unknown: {error}")
+    actors = set(ray_actors.actor_names(name))
+    if not actors:
+        raise ClusterNotRunning(f"Cluster {name!r} has just been shut down.")
+    by_actor = _describe_processes(actors | _expected_actors(cluster) if cluster else actors, cluster)
+    processes = list(by_actor.values())
+    problems += process_problems(by_actor, alive_nodes())
+    if cluster is None:
+        return ClusterStatus(name, "", "", False, "", -1, -1, processes, [], problems)
+
+    problems += cluster.problems + cluster.quorum.unresponsive_voters(UNRESPONSIVE_MS)
+    running = {(process.broker_id, process.slot) for process in processes if process.state == "running"}
+    serving = cluster.sessions & {
+        actor.incarnation for actor in cluster.replica_actors if (actor.broker_id, actor.slot) in running
+    }
+    status = ClusterStatus(
+        name=name,
+        cluster_id=cluster.metadata.cluster_id,
+        bootstrap_servers=cluster.bootstrap_servers,
+        needs_token=cluster.options.token is not None,
+        data_dir=cluster.options.data_dir,
+        coordinator_epoch=cluster.metadata.coordinator_epoch,
+        metadata_index=cluster.metadata.index,
+        processes=processes,
+        topics=[_describe_topic(topic, serving) for topic in cluster.metadata.topics],
+        problems=problems,
+        voters=sorted(voter.coordinator_id for voter in cluster.quorum.membership.voters),
+    )
+    problems += partition_problems(status)
+    return status
+
+
+def _expected_actors(cluster: ClusterOverview) -> set[str]:
+    """Returns the names of the actors that should exist according to the metadata."""
+    name = cluster.options.name
+    actors = {coordinator_name(name, record.coordinator_id) for record in cluster.coordinators}
+    for broker in cluster.brokers:
+        actors.add(broker_name(name, broker.broker_id))
+        actors.update(replica_name(name, broker.broker_id, slot) for slot in range(broker.pool_size))
+    for topic in cluster.metadata.topics:
+        if topic.name == GROUPS_TOPIC:
+            for partition in topic.partitions:
+                actors.update(group_coordinator_name(name, broker_id) for broker_id in partition.replicas)
+    return actors
+
+
+def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> dict[str, ProcessStatus]:
+    """Returns the status of each actor by name, in the order for display."""
+    reports = ray_actors.reports(ray_actors.find_each(actors))
+    pending = ray_actors.pending_actor_names()
+    brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
+    coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
+    served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}
+    processes = {}
+    for actor in sorted(actors):
+        name, report = ActorName.parse(actor), reports.get(actor)
+        slots = range(brokers[name.member_id].pool_size if name.member_id in brokers else 1)
+        is_spare = name.number not in slots or all((name.member_id, slot) in served for slot in slots)
+        is_standby = name.role == "replica" and is_spare and (report is None or report.slot < 0)
+        if report is None:
+            record = (coordinators if name.role == "coordinator" else brokers).get(name.member_id)
+            state, problem = ("starting", "") if actor in pending else ("gone", "the process is not responding")
+            report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")
+        processes[actor] = _describe_process(name, report, is_standby)
+
+    def order(actor: str) -> tuple[int, int, int, int]:
+        process = processes[actor]
+        return process.broker_id, process.coordinator_id, _ROLE_ORDER.index(process.role), process.slot
+
+    return {actor: processes[actor] for actor in sorted(processes, key=order)}
+
+
+def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool) -> ProcessStatus:
+    is_coordinator = name.role == "coordinator"
+    is_idle_standby = is_standby and report.state == "waiting"  # Waiting for a slot is its normal state.
+    return ProcessStatus(
+        role="standby" if is_standby else name.role,
+        broker_id=-1 if is_coordinator else name.member_id,
+        slot=report.slot if report.slot >= 0 or is_standby else name.number,
+        state="running" if is_idle_standby else report.state,
+        problem="" if is_idle_standby else report.problem,
+        endpoint=format_address(report.host, report.port) if report.port else "",
+        pid=report.pid,
+        node_id=report.node_id,
+        data_dir=report.directory,
+        log_file=report.log_file,
+        started_ms=report.started_ms,
+        coordinator_id=name.member_id if is_coordinator else -1,
+        standing=report.standing,
+    )
+
+
+def _describe_topic(topic: TopicInfo, serving: set[str]) -> TopicStatus:
+    """Describes a topic. `serving` contains the incarnations of the replica actors that are running."""
+    partitions = [
+        PartitionStatus(
+            partition.partition,
+            partition.leader,
+            partition.leader_epoch,
+            partition.replicas,
+            partition.isr,
+            offline=partition.leader < 0 or partition.incarnation not in serving,
+            elr=partition.elr,
+            adding=partition.adding,
+            removing=partition.removing,
+            suspect=partition.suspect,
+            min_isr=int(topic.configs["min.insync.replicas"]),
+            unclean=partition.unclean_epoch == partition.leader_epoch,
+        )
+        for partition in topic.partitions
+    ]
+    return TopicStatus(topic.name, topic.typed, partitions)

@@ -1,0 +1,220 @@
+"""Operating system processes: identifying and signalling them safely, and setting up the process of an actor."""
+
+from __future__ import annotations
+
+import errno
+import faulthandler
+import gc
+import logging
+import logging.handlers
+import os
+import resource
+import signal
+import subprocess
+import sys
+import time
+from io import TextIOWrapper
+from pathlib import Path
+from typing import NamedTuple, TextIO
+
+from rayqueue.actors.data_files import make_private_directory, open_private
+
+log = logging.getLogger(__name__)
+
+LOG_FORMAT = "%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s"
+LOG_FILE_MAX_BYTES = 10 << 20
+LOG_FILE_BACKUPS = 3
+
+# With CPython's default of 5 ms, a busy disk thread would add that much latency to the event loop.
+GIL_SWITCH_INTERVAL_S = 0.0005
+# Most objects live as long as the process, and scanning them frequently causes long pauses.
+GC_THRESHOLDS = (50_000, 20, 50)
+
+EXIT_FAILURE = 70  # EX_SOFTWARE
+EXIT_POLL_INTERVAL_S = 0.02
+
+# These system calls have the same numbers on all Linux architectures that Ray supports.
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+
+
+class ProcessId(NamedTuple):
+    """A process on this machine. The start time distinguishes it from a later process with the same pid."""
+
+    pid: int
+    start_time: str
+
+    @classmethod
+    def of(cls, pid: int) -> ProcessId | None:
+        """Returns the process that has this pid now, or None if there is none or it has exited."""
+        if sys.platform != "linux":
+            words = _ps(pid, "stat=,lstart=").split()
+            return cls(pid, "-".join(words[1:])) if words and not words[0].startswith("Z") else None
+        try:
+            # The second field is the name of the process, which can contain spaces and parentheses.
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except OSError:
+            return None
+        state, threads, start_time = fields[0], int(fields[17]), fields[19]
+        # A zombie keeps its locks and ports until its last thread has exited.
+        return None if state in (b"Z", b"X") and threads <= 1 else cls(pid, start_time.decode())
+
+    def is_running(self) -> bool:
+        """Returns whether the process still exists."""
+        return ProcessId.of(self.pid) == self
+
+    def open_pidfd(self) -> int | None:
+        """Returns a file descriptor that becomes readable when the process exits. The caller must close it.
+
+        Returns None if the process has exited, or if the system does not support pidfds.
+        """
+        try:
+            pidfd = _pidfd_open(self.pid)
+        except OSError as error:
+            log.debug("Failed to open a pidfd for process %d: %s", self.pid, error)
+            return None
+        # The check must follow the open, so that the descriptor cannot refer to a later process with this pid.
+        if not self.is_running():
+            os.close(pidfd)
+            return None
+        return pidfd
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Sends a signal, unless the process has exited.
+
+        On systems without pidfds, the start time is checked immediately before the signal is sent.
+
+        Raises:
+            PermissionError: The process belongs to another user.
+        """
+        pidfd = self.open_pidfd()
+        try:
+            if pidfd is not None:
+                _pidfd_send_signal(pidfd, number)
+            elif self.is_running():
+                os.kill(self.pid, number)
+        except ProcessLookupError:
+            log.debug("Process %d exited before it received %s", self.pid, number.name)
+        finally:
+            if pidfd is not None:
+                os.close(pidfd)
+
+
+def wait_for_exits(processes: list[ProcessId], timeout_s: float) -> list[ProcessId]:
+    """Waits until the processes have exited, and returns those that are still running after the timeout."""
+    deadline = time.monotonic() + timeout_s
+    while (processes := [one for one in processes if one.is_running()]) and time.monotonic() < deadline:
+        time.sleep(EXIT_POLL_INTERVAL_S)
+    return processes
+
+
+def wait_for_ray_workers(pids: list[int], timeout_s: float) -> list[int]:
+    """Waits for the processes of killed actors, and sends SIGKILL to those that hang. Returns the remaining pids.
+
+    Ray reports only pids. A process that is not a Ray worker has reused the pid, and is left alone.
+    """
+    workers = [process for process in map(ProcessId.of, pids) if process and _name(process.pid).startswith("ray::")]
+    hung = wait_for_exits(workers, timeout_s)
+    for process in hung:
+        process.send_signal(signal.SIGKILL)
+    return [process.pid for process in wait_for_exits(hung, timeout_s)]
+
+
+def _name(pid: int) -> str:
+    if sys.platform != "linux":
+        return _ps(pid, "command=")
+    try:
+        return Path(f"/proc/{pid}/comm").read_text(errors="replace")
+    except OSError:
+        return ""  # The process has exited.
+
+
+def _ps(pid: int, columns: str) -> str:
+    command = ["ps", "-o", columns, "-p", str(pid)]
+    return subprocess.run(command, capture_output=True, text=True, env={"PATH": os.defpath}).stdout.strip()
+
+
+def _pidfd_open(pid: int) -> int:
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _syscall(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def _pidfd_send_signal(pidfd: int, number: int) -> None:
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, number)
+    else:
+        _syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def _syscall(*arguments: int) -> int:
+    """Makes a Linux system call. Builds of Python for old kernels, such as conda's, lack the pidfd functions."""
+    if sys.platform != "linux":
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    import ctypes
+
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def exit_process(error: BaseException) -> None:
+    """Exits immediately, because the actor's state may be inconsistent. Ray starts a new process, which recovers."""
+    log.critical("Exiting after a fatal error: %s", error, exc_info=error)
+    logging.shutdown()
+    os._exit(EXIT_FAILURE)
+
+
+def set_up_process(log_file: str, log_level: str) -> None:
+    """Configures logging, the interpreter and the resource limits of a process that runs one actor."""
+    log_to_file(log_file, log_level)
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    _raise_open_file_limit()
+
+
+class _LogFileHandler(logging.handlers.RotatingFileHandler):
+    """A private, rotating log file. After a crash, the newest file also contains the stacks of all threads."""
+
+    _crash_stream: TextIO | None = None
+
+    def _open(self) -> TextIOWrapper:
+        # faulthandler needs its own descriptor. The handler closes its stream before a rotation, and a crash at that
+        # moment would write into whichever file had been given the same number.
+        previous, self._crash_stream = self._crash_stream, self._open_file()
+        faulthandler.enable(self._crash_stream)
+        if previous is not None:
+            previous.close()
+        return self._open_file()
+
+    def _open_file(self) -> TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", errors="backslashreplace", opener=open_private)
+
+
+def log_to_file(log_file: str, log_level: str) -> None:
+    """Sends the `rayqueue` logger to a file. If the file cannot be opened, Ray's log files receive the messages."""
+    logger = logging.getLogger("rayqueue")
+    level = logging.getLevelName(log_level.upper())
+    logger.setLevel(level if isinstance(level, int) else logging.INFO)
+    try:
+        make_private_directory(Path(log_file).parent)
+        handler = _LogFileHandler(log_file, maxBytes=LOG_FILE_MAX_BYTES, backupCount=LOG_FILE_BACKUPS)
+    except OSError as error:
+        logger.warning("Failed to open the log file %s: %s", log_file, error)
+        return
+    handler.setFormatter(logging.Formatter(LOG_FORMAT))
+    logger.addHandler(handler)
+    logger.propagate = False
+    logger.info("Started process %d", os.getpid())
+
+
+def _raise_open_file_limit() -> None:
+    """Raises the soft limit, which is often 1,024, to the hard limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (ValueError, OSError) as error:  # macOS has a lower limit of its own.
+        log.warning("Failed to raise the limit of %d open files: %s", soft, error)

@@ -1,0 +1,109 @@
+"""Starts and restarts that are concurrent, slow or interrupted."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock, call
+
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.actors.deployment import lifecycle, ray_actors
+from rayqueue.actors.supervisor import ProcessLock
+from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
+
+pytestmark = pytest.mark.timeout(180)
+
+SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0}
+BROKER, REPLICA, STANDBY = "c/broker-1", "c/broker-1/replica-0", "c/broker-1/replica-1"
+
+
+@pytest.fixture
+def kill(monkeypatch) -> Mock:
+    """Replaces Ray with actors whose `stop` is interrupted by Ctrl-C. Returns the mock of `kill`."""
+    fake = Mock(
+        actor_names=lambda _: [BROKER, REPLICA, STANDBY, "c/broker-10"],
+        find_each=lambda names: {name: name for name in names},
+        reports=lambda handles: {name: Mock(slot=0 if name == REPLICA else -1) for name in handles},
+        call=Mock(return_value=0),
+        call_all=Mock(side_effect=KeyboardInterrupt),
+    )
+    monkeypatch.setattr(lifecycle, "ray_actors", fake)
+    return fake.kill
+
+
+def test_interrupted_restart_kills_the_stopped_broker(kill):
+    with pytest.raises(KeyboardInterrupt):
+        lifecycle._remove_broker("c", 1)
+    assert kill.mock_calls == [call(REPLICA), call(STANDBY), call(BROKER)]
+
+
+def test_interrupted_restart_restarts_the_stopped_coordinator(kill):
+    with pytest.raises(KeyboardInterrupt):
+        lifecycle._restart_coordinator("c/coordinator-0", 1.0)
+    assert kill.mock_calls == [call("c/coordinator-0", restart=True)]
+
+
+@pytest.mark.soak
+def test_one_of_two_concurrent_starts_with_different_settings_fails(ray_connection, tmp_path, monkeypatch):
+    plan, barrier = lifecycle._plan_coordinators, threading.Barrier(2, timeout=RAY_TIMEOUT)
+    monkeypatch.setattr(lifecycle, "_plan_coordinators", lambda *args: (barrier.wait(), plan(*args))[1])
+    try:
+        with ThreadPoolExecutor(2) as pool:
+            starts = [pool.submit(rayqueue.start, "race", 1, tmp_path, SMALL | {"retention.ms": n}) for n in (1, 2)]
+        assert {type(start.exception()) for start in starts} == {errors.ConfigError, type(None)}
+        assert rayqueue.status("race").healthy
+    finally:
+        rayqueue.shutdown("race")
+
+
+@pytest.mark.soak
+def test_failed_start_does_not_shut_down_a_cluster_that_it_did_not_create(ray_connection, tmp_path, monkeypatch):
+    with rayqueue.start("joined", 1, tmp_path, SMALL) as cluster:
+        pids = [process.pid for process in cluster.status().processes]
+        # The coordinator appears only after the second start has looked for it.
+        monkeypatch.setattr(lifecycle, "_is_active", lambda _: False)
+        for error in (KeyboardInterrupt, errors.RequestTimeout):
+            monkeypatch.setattr(lifecycle, "_wait_until_ready", Mock(side_effect=error("Not ready.")))
+            with pytest.raises(error):
+                rayqueue.start("joined", 1, tmp_path)
+            assert [process.pid for process in wait_until_healthy(cluster).processes] == pids
+
+
+@pytest.mark.soak
+def test_start_fails_if_the_cluster_is_shut_down_concurrently(ray_connection, tmp_path, monkeypatch):
+    monkeypatch.setattr(ray_actors, "start_coordinator", lambda *_: None)
+    with pytest.raises(errors.ClusterNotRunning):
+        rayqueue.start("short", data_dir=tmp_path)
+
+
+@pytest.mark.soak
+def test_existing_cluster_keeps_starting_after_a_timeout(ray_connection, tmp_path, monkeypatch):
+    with rayqueue.start("slow", 1, tmp_path, SMALL) as cluster:
+        cluster.shutdown()
+        monkeypatch.setattr(lifecycle, "_wait_until_ready", Mock(side_effect=errors.RequestTimeout("Not ready.")))
+        with pytest.raises(errors.RequestTimeout):
+            rayqueue.start("slow", 1, tmp_path, SMALL)
+        wait_for_status(cluster, lambda status: status.healthy and status.brokers, "a running broker")
+
+
+@pytest.mark.soak
+def test_existing_cluster_starts_without_a_broker_whose_directory_is_locked(ray_connection, tmp_path, monkeypatch):
+    with rayqueue.start("half", 2, tmp_path, SMALL) as cluster:
+        with rayqueue.AdminClient(cluster="half") as admin:
+            admin.create_topic("t", partitions=2, replication_factor=1)
+        cluster.shutdown()
+        monkeypatch.setattr(lifecycle, "MAX_WAITING_S", 0.5)
+        # This process never sends a heartbeat, so the supervisor must not be allowed to kill it.
+        config = SMALL | {"process.hang.timeout.ms": 3_600_000}
+        lock = ProcessLock(tmp_path / "1" / "lock")
+        assert lock.try_acquire()
+        try:
+            with pytest.raises(errors.StorageError):
+                rayqueue.start("half", data_dir=tmp_path, config=config)
+            assert not wait_for_status(cluster, lambda status: not status.offline, "leaders").healthy
+        finally:
+            lock.release()
+        wait_until_healthy(cluster)
