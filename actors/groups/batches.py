@@ -9,11 +9,9 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.protocol.batches import decode
-from rayqueue.protocol.columns import binary_array, nulls
-from rayqueue.protocol.index_entries import ENTRY
+from rayqueue.protocol.batches import ENTRY, decode
 from rayqueue.protocol.ipc import split_message, wire_crc
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.protocol.small_batches import WRITE_RECORDS_MAX, write_message
 
 Encoded = tuple[bytes, "bytes | None"]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import itertools
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -15,24 +17,26 @@ import msgspec
 
 from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
-from rayqueue.cli.options import json_option, parsed_by
+from rayqueue.cli.options import confirm, json_option, parsed_by
 from rayqueue.errors import StorageError
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
     from rayqueue.cli.formatting import Formatter, Record
-    from rayqueue.storage.verify import DumpedBatch, Problem, SegmentReport
+    from rayqueue.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
 
 T = TypeVar("T")
 
 _PARTITION_DIRECTORY = re.compile(r"(?P<topic>.+)-[0-9a-f]{32}-(?P<partition>\d+)")
+# A quarantine, the original files of a salvaged log, or a log that is being deleted.
+_SET_ASIDE_DIRECTORY = re.compile(_PARTITION_DIRECTORY.pattern + r"\.[a-z0-9.-]+")
 _SEGMENT_FILE = re.compile(r"\d+\.arrow")
 
 
 @click.group("log")
 def log_commands() -> None:
-    """Inspect and verify log files on disk.
+    """Inspect, verify and salvage log files on disk.
 
-    These commands only read files and do not need a running cluster. PATH is a segment file (.arrow), the directory of
+    These commands do not need a running cluster. For dump and verify, PATH is a segment file (.arrow), the directory of
     a partition, or any directory above it, such as the data directory.
     """
 
@@ -70,8 +74,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     if formatter is not None and (as_json or batches):
         raise click.UsageError("--format cannot be used with --json or --batches.")
     from rayqueue.cli.formatting import compile_format, format_json
-    from rayqueue.protocol.batch_header import SPARSE_BATCH
-    from rayqueue.storage.verify import dump as dump_log
+    from rayqueue.storage import inspection
 
     format_record = format_json if as_json else formatter or compile_format(r"%o %T %k %v\n")
     corrupt = False
@@ -81,15 +84,12 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
         corrupt = True
         output.info(message)
 
-    def report_unreadable(problem: Problem) -> None:
-        report(f"{problem.path}: skipped everything from byte {problem.position}: {problem.message}")
-
     def lines() -> Iterator[bytes]:
-        for batch in _read_logs(_find_logs(path), lambda log: dump_log(log, report_unreadable)):
-            header = batch.header
-            valid = batch.rows is not None and (
-                batch.rows.num_rows == header.record_count or header.attributes & SPARSE_BATCH
-            )
+        for batch in _read_logs(_find_logs(path), inspection.dump):
+            if isinstance(batch, inspection.Problem):
+                report(f"{batch.path}: skipped unreadable data at byte {batch.position}: {batch.message}")
+                continue
+            header, valid = batch.header, batch.rows is not None
             if not valid:
                 report(
                     f"{batch.path}: the batch at byte {batch.position} is corrupt ({batch.length} bytes). "
@@ -123,7 +123,7 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
         "max_timestamp": _utc(header.max_timestamp),
         "attributes": header.attributes,
         "crc": f"{header.crc:08x}",
-        "valid": batch.sound,
+        "valid": batch.rows is not None,
     }
     if as_json:
         return msgspec.json.encode({"path": batch.path, **fields}) + b"\n"
@@ -175,7 +175,7 @@ def verify(path: Path, as_json: bool) -> None:
     \b
         rayqueue log verify ~/.rayqueue/default
     """
-    from rayqueue.storage.verify import verify as verify_log
+    from rayqueue.storage.inspection import verify as verify_log
 
     reports: list[SegmentReport] = []
     logs = _find_logs(path)
@@ -216,7 +216,76 @@ def _segment_json(report: SegmentReport) -> dict[str, Any]:
     return {**{name: getattr(report, name) for name in fields}, "problems": [p._asdict() for p in report.problems]}
 
 
-def _read_logs(logs: list[Path], read: Callable[[str], Iterator[T]]) -> Iterator[T]:
+@log_commands.command()
+@click.argument("path", type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--min-end-offset",
+    type=click.IntRange(min=0, max=1 << 56),
+    default=0,
+    metavar="OFFSET",
+    help="Give new records at least this offset. Use it if consumers have read records of which no file remains.",
+)
+@click.option("-y", "--yes", is_flag=True, help="Salvage without asking for confirmation.")
+def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
+    """Rebuild a corrupt log from its valid batches.
+
+    Use this command only if no other replica has the records. PATH is the directory of one partition, which may be
+    missing. Its broker must be stopped.
+
+    Every valid batch keeps its offsets, and consumers skip the offsets that are lost. The original files are kept next
+    to the new log, so you need free space for a copy.
+
+    Examples:
+
+    \b
+        rayqueue log salvage ~/.rayqueue/default/0/partitions/clicks-5f0c2d9e8b7a4c31a6e4d2f0b9c87a15-0
+    """
+    from rayqueue.storage import inspection
+
+    path = path.resolve()
+    if path.parent.name != "partitions" or not _PARTITION_DIRECTORY.fullmatch(path.name):
+        raise click.UsageError(f"{path} is not a directory of the form BROKER/partitions/TOPIC-ID-PARTITION.")
+    with _exclude_broker(path.parent.parent):
+        plan = inspection.plan_salvage(str(path), min_end_offset)
+        _print_plan(plan)
+        if not yes:
+            confirm("Salvage the log?", "Nothing was changed. Pass --yes to salvage without confirmation.")
+        inspection.salvage(plan)
+    output.write("Salvaged the log. You can start the broker now.")
+
+
+@contextlib.contextmanager
+def _exclude_broker(directory: Path) -> Iterator[None]:
+    """Hold the locks of a broker and of its replica actors, so that none of them runs or starts in the meantime."""
+    with contextlib.ExitStack() as stack:
+        for path in (*directory.glob("lock"), *directory.glob("locks/replica-*")):
+            try:
+                fcntl.flock(stack.enter_context(path.open("rb")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise StorageError(f"A broker is using {directory}. Stop it before you salvage a log.") from None
+            except OSError as error:
+                raise StorageError(f"Failed to lock {path}: {error}") from error
+        yield
+
+
+def _print_plan(plan: SalvagePlan) -> None:
+    output.write(f"Log: {plan.directory}")
+    output.write(f"Keep {output.count_text(plan.records, 'record')} ({output.size_text(plan.size)}).")
+    for first, last in plan.lost:
+        output.write(f"Skip offsets {first} to {last}, which are lost.")
+    output.write(
+        f"The log will start at offset {plan.start_offset}. The next record will get offset {plan.end_offset}."
+    )
+    if plan.checkpoint is None:
+        output.write(
+            "The checkpoint is lost, so higher offsets may have been assigned. If consumers have committed a higher "
+            "offset, pass it as --min-end-offset."
+        )
+    if plan.original is not None:
+        output.write(f"The original files will be kept in {plan.original}.")
+
+
+def _read_logs(logs: list[Path], read: Callable[[str], Iterable[T]]) -> Iterator[T]:
     """Apply `read` to each log. A log whose topic is deleted in the meantime is skipped."""
     for log in logs:
         try:
@@ -231,7 +300,7 @@ def _find_logs(path: Path) -> list[Path]:
 
     If there are no logs, the path itself is returned, so that reading it reports the error.
     """
-    from rayqueue.storage.checkpoint import NAME as CHECKPOINT_FILE
+    from rayqueue.storage.checkpoint import CHECKPOINT_FILE
 
     if not path.is_dir() or _segments(path):
         return [path]
@@ -240,6 +309,7 @@ def _find_logs(path: Path) -> list[Path]:
         Path(directory)
         for directory, _, files in os.walk(path)
         if CHECKPOINT_FILE in files or any(map(_SEGMENT_FILE.fullmatch, files))
+        if directory == str(path) or not _SET_ASIDE_DIRECTORY.fullmatch(os.path.basename(directory))
     ]
     return sorted(logs) or [path]
 

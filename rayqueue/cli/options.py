@@ -178,6 +178,19 @@ def unescape(text: str) -> bytes:
     return _ESCAPE.sub(expand, os.fsencode(text))
 
 
+def confirm(question: str, no_answer: str) -> None:
+    """Ask for confirmation and abort unless the answer is yes. If the input ends, `no_answer` is the usage error."""
+    try:
+        confirmed = click.confirm(question, err=True)
+    except click.Abort as abort:
+        output.info("")
+        if isinstance(abort.__context__, KeyboardInterrupt):
+            raise KeyboardInterrupt from None
+        raise click.UsageError(no_answer) from None
+    if not confirmed:
+        raise click.Abort
+
+
 def examples(*lines: str) -> str:
     """Return a help epilog that lists example commands without wrapping them."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)

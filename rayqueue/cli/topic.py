@@ -11,7 +11,15 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.consume import consume
-from rayqueue.cli.options import Connection, config_option, connection_options, json_option, parse_setting, unique
+from rayqueue.cli.options import (
+    Connection,
+    config_option,
+    confirm,
+    connection_options,
+    json_option,
+    parse_setting,
+    unique,
+)
 from rayqueue.cli.produce import produce
 from rayqueue.config.settings import INT64_MAX, parse_size
 from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists
@@ -246,26 +254,16 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         for name in names:
             admin.describe_topic_config(name)  # Raises if the topic does not exist.
         if not yes:
-            _confirm(f"Permanently delete {', '.join(names)} and all records?")
+            confirm(
+                f"Permanently delete {', '.join(names)} and all records?",
+                "Nothing was deleted. Pass --yes to delete without confirmation.",
+            )
         for name in names:
             admin.delete_topic(name)
             if not as_json:
                 output.write(f"Deleted topic {name}.")
     if as_json:
         output.write_json({"deleted": list(names)})
-
-
-def _confirm(question: str) -> None:
-    """Ask for confirmation and abort unless the answer is yes. Input that ends without an answer is a usage error."""
-    try:
-        confirmed = click.confirm(question, err=True)
-    except click.Abort as abort:
-        output.info("")
-        if isinstance(abort.__context__, KeyboardInterrupt):
-            raise KeyboardInterrupt from None
-        raise click.UsageError("Nothing was deleted. Pass --yes to delete without confirmation.") from None
-    if not confirmed:
-        raise click.Abort
 
 
 @topic_commands.command("alter-config")

@@ -131,6 +131,13 @@ TOPIC_SETTINGS = table(
         "leader's clock.",
     ),
     Setting(
+        "message.timestamp.after.max.ms",
+        3600 * 1000,
+        integer(0),
+        "Maximum time by which a record's timestamp may be ahead of the leader's clock, in milliseconds. The leader "
+        "rejects later timestamps, because they would delay retention. It does not apply with `LogAppendTime`.",
+    ),
+    Setting(
         "unclean.leader.election.enable",
         False,
         boolean,
@@ -174,6 +181,7 @@ class TopicConfig:
     flush_ms: int
     compression_type: str
     message_timestamp_type: str
+    message_timestamp_after_max_ms: int
     unclean_leader_election_enable: bool
     partitioner: str
     partition_by: str

@@ -1,84 +1,155 @@
-"""Batches as they stand in the log, and their way back to Arrow."""
+"""Decoding stored batches into Arrow record batches, and building the sparse batches of compacted logs.
+
+Compaction turns a batch into a *sparse batch*, which has an additional last column, `offset`. A segment contains either
+only sparse batches or none, so it remains an Arrow stream with one schema.
+
+A *gap batch* is a sparse batch without rows or a producer. It covers offsets whose batches were removed completely, so
+that every batch still starts where the previous one ends. It never spans the start of a leader epoch.
+"""
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import COMPRESSION_MASK, CONTROL_BATCH, LOG_APPEND_TIME, SPARSE_BATCH
-from rayqueue.protocol.index_entries import Entries, sound_entries
+from rayqueue.protocol import ipc, small_batches
+from rayqueue.protocol.batch_header import (
+    COMPRESSION_MASK,
+    CONTROL_BATCH,
+    ENTRY_FIELDS,
+    ENTRY_SIZE,
+    LOG_APPEND_TIME,
+    NO_PRODUCER,
+    SPARSE_BATCH,
+    BatchHeader,
+    count_valid_entries,
+)
 from rayqueue.protocol.schemas import TIMESTAMP_TYPE, serialize_schema
-from rayqueue.protocol.small_batches import BYTES_MAX, READ_RECORDS_MAX, Records, read_batch
-from rayqueue.protocol.sparse import sparse_schema
 
-# What is not read as a small batch.
-_NOT_SMALL = COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH
+# An index entry as a NumPy record. `batch_header` describes the fields.
+ENTRY = np.dtype(
+    [
+        ("base_offset", "<i8"),
+        ("last_offset", "<i8"),
+        ("position", "<i8"),
+        ("min_timestamp", "<i8"),
+        ("max_timestamp", "<i8"),
+        ("producer_id", "<i8"),
+        ("length", "<u4"),
+        ("header_length", "<u4"),
+        ("record_count", "<i4"),
+        ("crc", "<u4"),
+        ("leader_epoch", "<i4"),
+        ("base_sequence", "<i4"),
+        ("producer_epoch", "<i2"),
+        ("attributes", "<u2"),
+        ("entry_crc", "<u4"),
+    ]
+)
+OFFSET_COLUMN = "offset"
+
+Entries = npt.NDArray[np.void]
+Offsets = npt.NDArray[np.int64]
 
 
-def read_records(data: pa.Buffer, start: int, entry: Sequence[Any], check_crc: bool = True) -> Records | None:
-    """The records of one small batch of the default schema, copied out of `data`; no Arrow is needed for them.
-
-    Args:
-        data: messages back to back; this one begins at `start`.
-        entry: its sound index entry, as ENTRY_FIELDS unpacks it.
-        check_crc: whether to compare the message with its CRC32C first.
-
-    Returns:
-        None where the batch is none that can be read so: `decode` it.
+def unpack_entries(data: bytes) -> Entries:
+    """Returns index entries as an array of `ENTRY`, without copying them or checking their CRCs.
 
     Raises:
-        CorruptRecord: as `decode`.
+        CorruptRecord: The length is not a multiple of the entry size.
     """
-    base, last, _, _, max_timestamp, _, length, header_length, count, crc, _, _, _, attributes, _ = entry
-    if attributes & _NOT_SMALL or count > READ_RECORDS_MAX or length > BYTES_MAX:
-        return None
-    if start < 0 or start + length > data.size or header_length > length:
-        raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
-    message = data.slice(start, length).to_pybytes()
-    if check_crc and not matches_crc(message[:header_length], message[header_length:], crc):
-        raise _mismatch(base, last)
-    try:
-        records = read_batch(message, header_length, count)
-    except CorruptRecord as error:
-        raise CorruptRecord(f"{_name(base, last)} is damaged: {error}") from error
-    if records is not None and attributes & LOG_APPEND_TIME:
-        return records._replace(times=[max_timestamp] * count)
-    return records
+    if len(data) % ENTRY_SIZE:
+        raise CorruptRecord(f"{len(data)} bytes are not a whole number of {ENTRY_SIZE}-byte index entries.")
+    return np.frombuffer(data, ENTRY)
 
 
-def _message(data: pa.Buffer, start: int, length: int, header_length: int) -> pa.Buffer | None:
-    """A message; None where the data does not hold it."""
-    if start < 0 or start + length > data.size or header_length > length:
-        return None
-    return data.slice(start, length)
+def batch_header(entry: np.void) -> BatchHeader:
+    """Returns the batch header in an index entry."""
+    base, last, _, low, high, producer, _, _, count, crc, epoch, sequence, producer_epoch, attributes, _ = entry.item()
+    return BatchHeader(base, last, count, epoch, producer, producer_epoch, sequence, low, high, attributes, crc)
+
+
+# Decoding
 
 
 def check_crc(data: pa.Buffer, start: int, entry: Sequence[Any]) -> None:
-    """Compares one message with its CRC32C.
+    """Checks one message against the CRC in its index entry.
 
     Args:
-        data: messages back to back; this one begins at `start`.
-        entry: its sound index entry, as ENTRY_FIELDS unpacks it.
+        data: Consecutive messages.
+        start: The position of the message in `data`.
+        entry: The message's index entry, as `ENTRY_FIELDS` unpacks it.
 
     Raises:
-        CorruptRecord: as `decode`.
+        CorruptRecord: The message is incomplete or does not match the CRC.
     """
-    base, last, _, _, _, _, length, header_length, _, crc, _, _, _, _, _ = entry
-    message = _message(data, start, length, header_length)
-    if message is None:
-        raise CorruptRecord(f"{_name(base, last)} is cut short: {data.size} bytes hold less than its index says")
-    if not matches_crc(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
-        raise _mismatch(base, last)
+    _message(data, start, entry, check=True)
 
 
-def matches_crc(header: bytes, body: pa.Buffer | bytes, crc: int) -> bool:
-    """Whether a message has this CRC32C, in its header too."""
-    return ipc.message_crc(header, body) == crc and header[ipc.CRC_AT : ipc.CRC_END] == b"%08x" % crc
+def _message(data: pa.Buffer, start: int, entry: Sequence[Any], check: bool) -> pa.Buffer:
+    length, header_length, _, crc = entry[6:10]
+    if start < 0 or start + length > data.size or header_length > length:
+        raise _corrupt(entry, "is incomplete")
+    message = data.slice(start, length)
+    if check and not ipc.matches_crc(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
+        raise _corrupt(entry, "does not match its CRC32C")
+    return message
+
+
+def _corrupt(entry: Sequence[Any], problem: str) -> CorruptRecord:
+    return CorruptRecord(f"The batch with offsets {entry[0]} to {entry[1]} {problem}.", offset=entry[0])
+
+
+def message_size(data: ipc.Bytes, start: int, entry: Sequence[Any]) -> int:
+    """Returns the decompressed size of one message. The arguments are the same as for `check_crc`."""
+    length, header_length, attributes = entry[6], entry[7], entry[13]
+    if not attributes & COMPRESSION_MASK:
+        return length
+    message = memoryview(data)[start : start + length]
+    return ipc.compressed_message_size(message[:header_length], message[header_length:])
+
+
+def read_records(
+    data: pa.Buffer, start: int, entry: Sequence[Any], check_crc: bool = True
+) -> small_batches.Records | None:
+    """Copies the records out of a small batch of the default schema, without using Arrow.
+
+    Args:
+        data: Consecutive messages.
+        start: The position of the message in `data`.
+        entry: The message's index entry, as `ENTRY_FIELDS` unpacks it.
+        check_crc: Whether to check the message's CRC first.
+
+    Returns:
+        The records, or None if the batch must be read with `decode`.
+
+    Raises:
+        CorruptRecord: The message is corrupt.
+    """
+    _, _, _, _, max_timestamp, _, length, header_length, count, crc, _, _, _, attributes, _ = entry
+    if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH):
+        return None
+    if count > small_batches.READ_RECORDS_MAX or length > small_batches.BYTES_MAX:
+        return None
+    if start < 0 or start + length > data.size or header_length > length:
+        raise _corrupt(entry, "is incomplete")
+    message = data.slice(start, length).to_pybytes()
+    if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], crc):
+        raise _corrupt(entry, "does not match its CRC32C")
+    try:
+        records = small_batches.read_batch(message, header_length, count)
+    except CorruptRecord as error:
+        raise _corrupt(entry, f"is corrupt ({error})") from error
+    if records is not None and attributes & LOG_APPEND_TIME:
+        return records._replace(times=[max_timestamp] * count)
+    return records
 
 
 def decode(
@@ -88,99 +159,129 @@ def decode(
     columns: Sequence[str] | None = None,
     check_crc: bool = True,
 ) -> list[pa.RecordBatch]:
-    """Opens a run of batches without copying them: the arrays share memory with `data` (compressed bodies excepted).
+    """Decodes consecutive batches of one segment. Uncompressed columns share memory with `data`.
 
     Args:
-        data: the messages of `entries`, back to back.
-        entries: ENTRY[n], n >= 0; all sparse, or none.
-        schema: the topic's log schema.
-        columns: names of top-level columns wanted, in this order; None for all. Sparse batches have one more,
-            `offset`.
-        check_crc: whether to compare each message, and each entry, with its CRC32C first.
+        data: The messages.
+        entries: Their index entries.
+        schema: The topic's log schema.
+        columns: The columns to return, in this order, or None for all. Sparse batches also have the column `offset`.
+        check_crc: Whether to check the CRC of each message and each entry first.
 
     Returns:
-        n record batches. A control batch has no rows, a sparse one has what compaction left of it. Where the batch
-        says LogAppendTime, `timestamp` is its append time in every row.
+        One record batch for each entry. With `LogAppendTime`, the `timestamp` column holds the append time.
 
     Raises:
-        CorruptRecord: a message does not match its CRC32C, is cut short, or is no record batch of this schema; the
-            text names its offsets.
-        SchemaMismatch: a column of `columns` does not exist.
+        CorruptRecord: A message or an entry is corrupt, or a message does not have this schema.
+        SchemaMismatch: One of `columns` does not exist.
     """
-    if check_crc and (sound := sound_entries(entries)) < len(entries):
-        raise CorruptRecord(
-            f"index entry {sound} of {len(entries)} (after offset {_before(entries, sound)}) does not match its CRC32C"
-        )
-    if len(entries) and int(entries["attributes"][0]) & SPARSE_BATCH:  # all of a segment are, or none
+    raw = entries.tobytes()
+    if check_crc and (valid := count_valid_entries(raw)) < len(entries):
+        raise CorruptRecord(f"Index entry {valid} of {len(entries)} does not match its CRC32C.")
+    fields = list(ENTRY_FIELDS.iter_unpack(raw))
+    if fields and fields[0][13] & SPARSE_BATCH:
         schema = sparse_schema(schema)
-    prefix = _projection(schema, columns) if columns is not None else None
-    position = entries["position"]
-    starts = (position - position[0]).tolist() if len(entries) else []
-    lengths, header_lengths = entries["length"].tolist(), entries["header_length"].tolist()
-    crcs = entries["crc"].tolist()
-    counts, attributes = entries["record_count"].tolist(), entries["attributes"].tolist()
+    indices = None if columns is None else _column_indices(schema, columns)
     batches = []
-    for i, start in enumerate(starts):
-        message = _message(data, start, lengths[i], header_lengths[i])
-        if message is None:
-            raise CorruptRecord(f"{_named(entries[i])} is cut short: {data.size} bytes hold less than its index says")
-        if check_crc:
-            header = message.slice(0, header_lengths[i]).to_pybytes()
-            if not matches_crc(header, message.slice(header_lengths[i]), crcs[i]):
-                raise _mismatch(int(entries[i]["base_offset"]), int(entries[i]["last_offset"]))
+    for entry in fields:
+        position, max_timestamp, count, attributes = entry[2], entry[4], entry[8], entry[13]
+        message = _message(data, position - fields[0][2], entry, check_crc)
         try:
-            if prefix is not None and attributes[i] & COMPRESSION_MASK:
-                batch = _read_some(prefix, message)
+            if indices is not None and attributes & COMPRESSION_MASK:
+                # Only the stream reader can skip decompressing a column. That saves more than the copy costs.
+                batch = read_columns(message, schema, indices).read_next_batch()
             else:
                 batch = pa.ipc.read_record_batch(message, schema)
         except (pa.ArrowException, OSError) as error:
-            raise CorruptRecord(f"{_named(entries[i])} is not a record batch of its topic's schema: {error}") from error
-        if batch.num_rows != counts[i] and not attributes[i] & (CONTROL_BATCH | SPARSE_BATCH):
-            raise CorruptRecord(f"{_named(entries[i])} holds {batch.num_rows} rows where {counts[i]} should be")
-        if attributes[i] & LOG_APPEND_TIME:
-            batch = _with_timestamp(batch, int(entries[i]["max_timestamp"]))
+            raise _corrupt(entry, f"is not a record batch of the topic's schema ({error})") from error
+        if batch.num_rows != count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
+            raise _corrupt(entry, f"has {batch.num_rows} rows instead of {count}")
+        if attributes & LOG_APPEND_TIME:
+            batch = _with_timestamp(batch, max_timestamp)
         batches.append(batch if columns is None else batch.select(columns))
     return batches
 
 
-def _projection(schema: pa.Schema, columns: Sequence[str]) -> tuple[bytes, list[int]]:
-    """The schema message, and the wanted columns' places in it."""
-    indices = [schema.get_field_index(name) for name in columns]
-    missing = [name for name, index in zip(columns, indices, strict=True) if index < 0]
-    if missing:
-        raise SchemaMismatch(f"there is no column {', '.join(missing)}; the columns are {', '.join(schema.names)}")
-    return serialize_schema(schema), sorted(set(indices))
-
-
-def _read_some(prefix: tuple[bytes, list[int]], message: pa.Buffer) -> pa.RecordBatch:
-    """Some columns of a compressed batch. `read_record_batch` would decompress them all; a stream reader does not, and
-    copying a compressed message into one costs less than that."""
-    schema, indices = prefix
+def read_columns(messages: ipc.Bytes, schema: pa.Schema, indices: list[int]) -> pa.ipc.RecordBatchStreamReader:
+    """Returns a reader over a copy of consecutive messages that decodes only the columns with the given indices."""
     options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=indices)
-    with pa.ipc.open_stream(pa.py_buffer(schema + message.to_pybytes()), options=options) as stream:
-        return stream.read_next_batch()
+    return pa.ipc.open_stream(pa.py_buffer(b"".join((serialize_schema(schema), messages))), options=options)
+
+
+def _column_indices(schema: pa.Schema, columns: Sequence[str]) -> list[int]:
+    indices = [schema.get_field_index(name) for name in columns]
+    if missing := [name for name, index in zip(columns, indices, strict=True) if index < 0]:
+        raise SchemaMismatch(f"The topic has no column {', '.join(missing)}. It has {', '.join(schema.names)}.")
+    return sorted(set(indices))
 
 
 def _with_timestamp(batch: pa.RecordBatch, timestamp: int) -> pa.RecordBatch:
-    at = batch.schema.get_field_index("timestamp")
-    if at < 0:
+    index = batch.schema.get_field_index("timestamp")
+    if index < 0:
         return batch
     values = np.full(batch.num_rows, timestamp, np.int64)
     column = pa.Array.from_buffers(TIMESTAMP_TYPE, batch.num_rows, [None, pa.py_buffer(values)])
-    return batch.set_column(at, batch.schema.field(at), column)
+    return batch.set_column(index, batch.schema.field(index), column)
 
 
-def _mismatch(base: int, last: int) -> CorruptRecord:
-    return CorruptRecord(f"{_name(base, last)} does not match its CRC32C: the data was damaged", offset=base)
+# Sparse batches
 
 
-def _named(entry: np.void) -> str:
-    return _name(entry["base_offset"], entry["last_offset"])
+@lru_cache(maxsize=256)
+def sparse_schema(schema: pa.Schema) -> pa.Schema:
+    """Returns the schema of a topic's sparse batches."""
+    return schema.append(pa.field(OFFSET_COLUMN, pa.int64(), nullable=False))
 
 
-def _name(base_offset: int, last_offset: int) -> str:
-    return f"the batch of offsets {base_offset} to {last_offset}"
+def offsets_of(batch: pa.RecordBatch) -> Offsets:
+    """Returns the offsets of the rows of a sparse batch."""
+    return int64_values(batch.column(batch.num_columns - 1))
 
 
-def _before(entries: Entries, row: int) -> int:
-    return int(entries[row - 1]["last_offset"]) if row else -1
+def int64_values(column: pa.Array) -> Offsets:
+    """Returns the values of an int64 or timestamp column without nulls, without copying them."""
+    if not len(column):
+        return np.empty(0, np.int64)
+    return np.frombuffer(column.buffers()[1], np.int64, len(column), column.offset * 8)
+
+
+def with_offsets(message: ipc.IpcMessage, offsets: Offsets) -> ipc.IpcMessage:
+    """Adds the offset column to a message without decoding it."""
+    column = offsets.astype("<i8", copy=False).tobytes()
+    if message.codec != "none" and column:
+        column = struct.pack("<q", -1) + column  # This length marks an uncompressed buffer in a compressed body.
+    end = message.body.size
+    nodes = message.nodes + struct.pack("<qq", message.length, 0)
+    buffers = message.buffers + struct.pack("<qqqq", end, 0, end, len(column))
+    body = pa.py_buffer(b"".join((message.body, column)))
+    return ipc.IpcMessage(message.length, nodes, buffers, message.codec, b"", body)
+
+
+def encode_batch(batch: pa.RecordBatch, codec: str = "none") -> ipc.IpcMessage:
+    """Serializes a record batch with the given compression codec."""
+    if codec == "none":
+        return ipc.split_message(batch.serialize())
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
+        writer.write_batch(batch)
+        end = sink.tell()
+    start = batch.schema.serialize().size
+    return ipc.split_message(sink.getvalue().slice(start, end - start))
+
+
+def gap_batch(schema: pa.Schema, first: int, last: int, leader_epoch: int, timestamp: int) -> ipc.LogBatch:
+    """Returns a gap batch for the offsets from `first` to `last` inclusive. `schema` is the topic's log schema."""
+    header = BatchHeader(first, last, 0, leader_epoch, NO_PRODUCER, -1, -1, timestamp, timestamp, SPARSE_BATCH, 0)
+    return ipc.to_log_batch(_empty_message(serialize_schema(schema)), header)
+
+
+@lru_cache(maxsize=256)
+def _empty_message(serialized_schema: bytes) -> ipc.IpcMessage:
+    schema = sparse_schema(pa.ipc.read_schema(pa.py_buffer(serialized_schema)))
+    return encode_batch(pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema))
+
+
+def is_gap(header: BatchHeader) -> bool:
+    """Returns whether the header belongs to a gap batch."""
+    kind = header.attributes & (SPARSE_BATCH | CONTROL_BATCH)
+    return kind == SPARSE_BATCH and header.producer_id == NO_PRODUCER and not header.record_count

@@ -1,97 +1,106 @@
-"""The header of a record batch as it stands in the log: an Arrow IPC message whose metadata we lay out ourselves.
+"""The stored form of a batch: an Arrow IPC message whose metadata contains the batch header.
 
-A producer sends ``RecordBatch.serialize()``: an encapsulated IPC message (header and body). The leader keeps the body
-byte for byte and writes a new header, which says the same about the body and carries, as custom metadata under the
-key ``rayqueue``, what makes the batch a part of the log (`BatchHeader`). The value is fixed-width ASCII hex, so it is
-valid UTF-8 for every Arrow implementation and stands at a fixed place.
+A producer sends an encapsulated IPC record batch message. The leader keeps the body unchanged and writes new metadata.
+The new metadata describes the same buffers and holds the `BatchHeader` as custom metadata under the key ``rayqueue``.
+The value is fixed-width hexadecimal text, so it is valid UTF-8 for every Arrow library and has a fixed position::
 
-::
+    0xFFFFFFFF | i32 flatbuffer length | flatbuffer | body
 
-    0xFFFFFFFF | i32 metadata length | metadata (flatbuffer) | body
-    metadata, little endian, offsets from its start:
+    The flatbuffer, little endian, with positions counted from its start:
       0    u32 -> Message table
       4    vtables: Message (14 bytes), KeyValue (8), RecordBatch (12), BodyCompression (8)
       48   Message: version V5, header type RecordBatch, -> RecordBatch, -> [KeyValue], body length
-      72   [KeyValue] of one: KeyValue, key "rayqueue"
-      108  value: u32 length, 114 hex digits (`BatchHeader`, crc last)
+      72   [KeyValue] with one element, whose key is "rayqueue"
+      108  The value: u32 length, 114 hex digits (format version, BatchHeader, CRC)
       232  RecordBatch: length, -> nodes, -> buffers, -> compression
-      256  BodyCompression (unreferenced when the body is not compressed)
+      256  BodyCompression (unreferenced if the body is not compressed)
       268  u32 count, FieldNode structs of 16 bytes
       ...  u32 count, Buffer structs of 16 bytes
 
-Source: Arrow columnar format, "Encapsulated message format"; Message.fbs; flatbuffers "Internals".
+In this package, "metadata" means everything before the body, including the 8-byte prefix. The CRC32C of a batch covers
+the body and then the metadata, with zeros in place of the CRC's own digits. The body comes first so that the leader can
+check the producer's CRC and compute the stored CRC in one pass.
+
+Source: the Arrow columnar format ("Encapsulated message format" and Message.fbs) and the FlatBuffers internals.
 """
 
 from __future__ import annotations
 
+import ctypes
+import importlib.util
 import struct
+from binascii import hexlify
+from collections.abc import Callable
+from typing import TypeAlias
 
 import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord
-from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.crc import crc_of
+from rayqueue.errors import CorruptRecord, UnsupportedVersion
+from rayqueue.protocol.batch_header import COMPRESSION_MASK, BatchHeader
 
+Bytes: TypeAlias = "bytes | memoryview | pa.Buffer"
+
+FORMAT_VERSION = 1
 CONTINUATION = 0xFFFFFFFF
-END_OF_STREAM = struct.pack("<II", CONTINUATION, 0)
-PREFIX_SIZE = 8
-HEADER_VERSION = 1
+PREFIX = struct.Struct("<Ii")
+PREFIX_SIZE = PREFIX.size
+END_OF_STREAM = PREFIX.pack(CONTINUATION, 0)
+RECORD_BATCH = 3  # MessageHeader.RecordBatch
+METADATA_V5 = 4  # MetadataVersion.V5
 
-_HEADER = struct.Struct(">BHqiiiqhiqqI")
-VALUE_DIGITS = _HEADER.size * 2
-CRC_DIGITS = 8
-_VALUE_AT = 112
-_VALUE_END = _VALUE_AT + VALUE_DIGITS
-# Positions in the whole message, prefix included.
-VALUE_AT = PREFIX_SIZE + _VALUE_AT
-CRC_AT = VALUE_AT + VALUE_DIGITS - CRC_DIGITS
-CRC_END = CRC_AT + CRC_DIGITS
-_ZERO_CRC = b"0" * CRC_DIGITS
-BODY_LENGTH_AT = PREFIX_SIZE + 64
+_HEADER = struct.Struct(">BHqiiiqhiqq")  # The CRC follows.
+_ZERO_CRC = b"00000000"
+VALUE_DIGITS = 2 * _HEADER.size + len(_ZERO_CRC)
+VERSION_DIGITS = b"%02x" % FORMAT_VERSION
 
-_NODES_AT = 272
+# Positions in the flatbuffer.
 _RECORD_BATCH_TABLE = 232
+_NODES = 272
+# Positions in the message.
+BODY_LENGTH_AT = PREFIX_SIZE + 64
+SIGNATURE_AT = PREFIX_SIZE + 72
+VALUE_AT = PREFIX_SIZE + 112
+CRC_END = VALUE_AT + VALUE_DIGITS
+CRC_AT = CRC_END - len(_ZERO_CRC)
 ROWS_AT = PREFIX_SIZE + _RECORD_BATCH_TABLE + 8
-NODES_AT = PREFIX_SIZE + _NODES_AT
-RECORD_BATCH = 3  # the type of a Message
-METADATA_V5 = 4
-_FIELDS_MAX = 5  # of the tables that are read
+NODES_AT = PREFIX_SIZE + _NODES
 
-_CODEC = {"lz4": 0, "zstd": 1}
-_CODEC_NAMES = {0: "lz4", 1: "zstd"}
-
-# Root; vtables of Message, KeyValue, RecordBatch, BodyCompression; without and with a compressed body.
-_FRONT = [
-    struct.pack("<I7H4H6H4H2x", 48, 14, 24, 4, 6, 8, 16, 12, 8, 12, 4, 8, 12, 24, 8, 4, 16, codec_at, 8, 8, 4, 5)
-    for codec_at in (0, 20)
-]
+# The custom metadata up to the value. These bytes are the same in every stored batch.
+SIGNATURE = struct.pack("<IIiII I8s4x I", 1, 80 - 76, 80 - 18, 92 - 84, 108 - 88, 8, b"rayqueue", VALUE_DIGITS)
+_ARROW_CODECS = {0: "lz4", 1: "zstd"}
+_ROOT_AND_VTABLES = {
+    compressed: struct.pack(
+        "<I7H4H6H4H2x", 48, 14, 24, 4, 6, 8, 16, 12, 8, 12, 4, 8, 12, 24, 8, 4, 16, 20 if compressed else 0, 8, 8, 4, 5
+    )
+    for compressed in (False, True)
+}
 _MESSAGE = struct.Struct("<ihBxIIq")
-_KEY_VALUE = struct.pack("<IIiII I8s4x I", 1, 80 - 76, 80 - 18, 92 - 84, 108 - 88, 8, b"rayqueue", VALUE_DIGITS)
-_GAP = bytes(_RECORD_BATCH_TABLE - _VALUE_END)
 _RECORD_BATCH = struct.Struct("<iIqII")
-_COMPRESSION = {codec: struct.pack("<ibb2x", 256 - 38, code, 0) for codec, code in (*_CODEC.items(), ("none", 0))}
-_PREFIX = struct.Struct("<Ii")
+_COMPRESSION = {
+    codec: struct.pack("<ibb2x", 256 - 38, code, 0) for code, codec in (*_ARROW_CODECS.items(), (0, "none"))
+}
 _COUNT = struct.Struct("<4xI")
-
 _UINT16 = struct.Struct("<H")
 _INT32 = struct.Struct("<i")
 _UINT32 = struct.Struct("<I")
 _INT64 = struct.Struct("<q")
-_VTABLES = [struct.Struct(f"<{count}H") for count in range(_FIELDS_MAX + 1)]
+_FIELDS_READ = 4  # The parser needs only the first four fields of any table.
+_VTABLES = [struct.Struct(f"<{count}H") for count in range(_FIELDS_READ + 1)]
+_MAX_DECOMPRESSED_SIZE = 1 << 31
 
 
 class IpcMessage(msgspec.Struct, frozen=True, gc=False):
-    """What a record batch message says of its body.
+    """The parts of a record batch message.
 
     Attributes:
-        length: rows in the batch.
-        nodes: the FieldNode structs, as bytes.
-        buffers: the Buffer structs, as bytes.
-        codec: body compression: "none", "lz4" or "zstd".
-        header: the message's prefix and metadata, as sent.
-        body: the body, sharing memory with the message.
+        length: The number of rows.
+        nodes: The FieldNode structs.
+        buffers: The Buffer structs.
+        codec: The body's compression: "none", "lz4" or "zstd".
+        header: The metadata as it was received.
+        body: The body. It shares memory with the message.
     """
 
     length: int
@@ -102,97 +111,179 @@ class IpcMessage(msgspec.Struct, frozen=True, gc=False):
     body: pa.Buffer
 
 
-def _vector(metadata: bytes, at: int) -> bytes:
-    """The elements of the vector of 16-byte structs that the uoffset at `at` points to; at 0: there is none."""
-    if not at:
-        return b""
-    start = at + _UINT32.unpack_from(metadata, at)[0]
-    end = start + 4 + _UINT32.unpack_from(metadata, start)[0] * 16
-    if end > len(metadata):
-        raise CorruptRecord("a record batch message points outside its own header: the producer sent damaged data")
-    return metadata[start + 4 : end]
+class LogBatch(msgspec.Struct, gc=False):
+    """A batch in its stored form. The message is `metadata` followed by `body`, and `metadata` contains `header`."""
+
+    header: BatchHeader
+    metadata: bytes
+    body: Bytes
 
 
-def _fields(metadata: bytes, table: int) -> list[int]:
-    """Positions of the table's first fields, 0 for one that is absent."""
-    vtable = table - _INT32.unpack_from(metadata, table)[0]
-    count = (_UINT16.unpack_from(metadata, vtable)[0] - 4) // 2
-    layout = _VTABLES[max(0, min(count, _FIELDS_MAX))]
-    fields = [table + offset if offset else 0 for offset in layout.unpack_from(metadata, vtable + 4)]
-    # Flatbuffers cut trailing fields that have their default value out of the vtable.
-    return fields + [0] * (_FIELDS_MAX - len(fields))
+# Checksums
+
+
+def _load_native_crc() -> Callable[[int, int, int], int] | None:
+    """Returns `crc32c_extend` from the C library behind google_crc32c, or None if it is not exported.
+
+    google_crc32c holds the GIL for buffers below 1 MiB, which covers most batches. A call through ctypes releases it.
+    """
+    spec = importlib.util.find_spec("google_crc32c._crc32c")
+    if spec is None or spec.origin is None:
+        return None
+    try:
+        function = ctypes.CDLL(spec.origin).crc32c_extend
+    except (OSError, AttributeError):
+        return None
+    function.argtypes = [ctypes.c_uint32, ctypes.c_void_p, ctypes.c_size_t]
+    function.restype = ctypes.c_uint32
+    sample = b"123456789"
+    return function if function(0, sample, len(sample)) == google_crc32c.value(sample) else None
+
+
+_native_crc = _load_native_crc()
+_NATIVE_CRC_MIN_BYTES = 64 * 1024  # For smaller buffers, ctypes costs more than releasing the GIL gains.
+CRC_RELEASES_GIL = _native_crc is not None
+
+
+def crc_of(data: Bytes) -> int:
+    """Returns the CRC32C of `data`. Other threads can run while a large buffer is processed."""
+    if _native_crc is not None and len(data) >= _NATIVE_CRC_MIN_BYTES:
+        buffer = data if isinstance(data, pa.Buffer) else pa.py_buffer(data)
+        return _native_crc(0, buffer.address, buffer.size)
+    return google_crc32c.value(data)
+
+
+def wire_crc(message: IpcMessage, body_crc: int) -> int:
+    """Returns the CRC32C that a producer sends with a message. It covers the body and then the producer's metadata."""
+    return google_crc32c.extend(body_crc, message.header)
+
+
+def matches_crc(metadata: bytes, body: Bytes, crc: int) -> bool:
+    """Returns whether a stored message has the given CRC, both in its content and in its header."""
+    computed = google_crc32c.extend(crc_of(body), metadata[:CRC_AT] + _ZERO_CRC + metadata[CRC_END:])
+    return computed == crc and metadata[CRC_AT:CRC_END] == b"%08x" % crc
+
+
+# Messages from any Arrow writer
 
 
 def split_message(message: pa.Buffer) -> IpcMessage:
-    """Takes an encapsulated record batch message apart without copying its body.
+    """Parses an encapsulated record batch message without copying its body.
 
     Raises:
-        CorruptRecord: the bytes are not a record batch message, or it is cut short.
+        CorruptRecord: The bytes are not exactly one record batch message.
     """
     size = message.size
     if size < PREFIX_SIZE + 8:
-        raise CorruptRecord(f"{size} bytes are too few for a record batch message")
-    continuation, length = _PREFIX.unpack(message.slice(0, PREFIX_SIZE).to_pybytes())
+        raise CorruptRecord(f"{size} bytes are too few for a record batch message.")
+    continuation, length = PREFIX.unpack_from(message)
     if continuation != CONTINUATION or length <= 0 or PREFIX_SIZE + length > size:
-        raise CorruptRecord("the bytes are not an Arrow record batch message")
-    header = message.slice(0, PREFIX_SIZE + length).to_pybytes()
-    metadata = header[PREFIX_SIZE:]
+        raise CorruptRecord("The data is not an Arrow IPC message.")
+    metadata = message.slice(0, PREFIX_SIZE + length).to_pybytes()
     try:
-        message_fields = _fields(metadata, _UINT32.unpack_from(metadata)[0])
-        header_type = metadata[message_fields[1]]
-        batch_at = message_fields[2]
-        body_length = _INT64.unpack_from(metadata, message_fields[3])[0] if message_fields[3] else 0
-        if header_type != RECORD_BATCH:
-            raise CorruptRecord("the message is not a record batch (schemas and dictionaries are not taken here)")
-        fields = _fields(metadata, batch_at + _UINT32.unpack_from(metadata, batch_at)[0])
-        rows = _INT64.unpack_from(metadata, fields[0])[0] if fields[0] else 0
-        nodes, buffers = _vector(metadata, fields[1]), _vector(metadata, fields[2])
-        codec = _codec(metadata, fields)
-    except (struct.error, IndexError) as error:
-        raise CorruptRecord(f"the header of a record batch message is damaged: {error}") from error
-    if body_length < 0 or PREFIX_SIZE + length + body_length != size:
-        raise CorruptRecord(f"a record batch message of {size} bytes says that its body has {body_length}")
-    return IpcMessage(rows, nodes, buffers, codec, header, message.slice(PREFIX_SIZE + length, body_length))
+        _, type_at, batch_at, body_length_at = _table_fields(metadata, PREFIX_SIZE)
+        if not type_at or not batch_at or metadata[type_at] != RECORD_BATCH:
+            raise CorruptRecord("The Arrow IPC message is not a record batch.")
+        body_size = _INT64.unpack_from(metadata, body_length_at)[0] if body_length_at else 0
+        rows_at, nodes_at, buffers_at, compression_at = _table_fields(metadata, batch_at)
+        rows = _INT64.unpack_from(metadata, rows_at)[0] if rows_at else 0
+        nodes, buffers = _struct_vector(metadata, nodes_at), _struct_vector(metadata, buffers_at)
+        codec = "none"
+        if compression_at:
+            codec_at = _table_fields(metadata, compression_at)[0]
+            codec = _ARROW_CODECS[metadata[codec_at] if codec_at else 0]
+    except (struct.error, LookupError) as error:
+        raise CorruptRecord(f"The metadata of the record batch message is corrupt: {error!r}") from error
+    if len(metadata) + body_size != size:
+        raise CorruptRecord(f"The body has {size - len(metadata)} bytes, but the metadata declares {body_size}.")
+    return IpcMessage(rows, nodes, buffers, codec, metadata, message.slice(len(metadata), body_size))
 
 
-def inflated_size(message: IpcMessage) -> int:
-    """Bytes that the body has when it is decompressed, as its buffers say of themselves; its size when it is not.
+def _table_fields(metadata: bytes, reference: int) -> list[int]:
+    """Returns the positions of the first fields of the table that `reference` points to. An absent field has 0."""
+    table = reference + _UINT32.unpack_from(metadata, reference)[0]
+    vtable = table - _INT32.unpack_from(metadata, table)[0]
+    # A vtable omits trailing fields that have their default value.
+    count = max(0, min((_UINT16.unpack_from(metadata, vtable)[0] - 4) // 2, _FIELDS_READ))
+    fields = [table + offset if offset else 0 for offset in _VTABLES[count].unpack_from(metadata, vtable + 4)]
+    return fields + [0] * (_FIELDS_READ - count)
 
-    Each buffer of a compressed body begins with its length as an int64, -1 for one that is stored as it is.
+
+def _struct_vector(metadata: bytes, reference: int) -> bytes:
+    """Returns the elements of the vector of 16-byte structs that `reference` points to."""
+    if not reference:
+        return b""
+    start = reference + _UINT32.unpack_from(metadata, reference)[0]
+    end = start + 4 + _UINT32.unpack_from(metadata, start)[0] * 16
+    if end > len(metadata):
+        raise CorruptRecord("A vector in the record batch message extends beyond the metadata.")
+    return metadata[start + 4 : end]
+
+
+def decompressed_body_size(buffers: bytes, body: Bytes) -> int:
+    """Returns the size of a compressed body after decompression, without decompressing it.
+
+    Each compressed buffer starts with its original length as an int64. A length of -1 marks an uncompressed buffer.
+
+    Args:
+        buffers: The message's Buffer structs.
+        body: The compressed body.
 
     Raises:
-        CorruptRecord: a buffer lies outside the body, or says something impossible.
+        CorruptRecord: A buffer is outside the body or has an invalid length.
     """
-    if message.codec == "none":
-        return message.body.size
-    body, total = memoryview(message.body), 0
-    for offset, length in struct.iter_unpack("<qq", message.buffers):
+    total = 0
+    for offset, length in struct.iter_unpack("<qq", buffers):
         if length == 0:
             continue
         if offset < 0 or length < 8 or offset + length > len(body):
-            raise CorruptRecord("a buffer of a compressed batch lies outside of its body")
-        (inflated,) = struct.unpack_from("<q", body, offset)
-        if inflated < -1:
-            raise CorruptRecord("a buffer of a compressed batch has a negative length")
-        total += length - 8 if inflated == -1 else inflated
+            raise CorruptRecord("A buffer of the compressed batch is outside its body.")
+        (original,) = _INT64.unpack_from(body, offset)
+        if original < -1:
+            raise CorruptRecord("A buffer of the compressed batch has a negative length.")
+        total += length - 8 if original == -1 else original
     return total
 
 
-def _codec(metadata: bytes, fields: list[int]) -> str:
-    if not fields[3]:
-        return "none"
-    table = fields[3] + _UINT32.unpack_from(metadata, fields[3])[0]
-    compression = _fields(metadata, table)
-    codec = metadata[compression[0]] if compression[0] else 0
-    if codec not in _CODEC_NAMES:
-        raise CorruptRecord(f"unknown Arrow body compression {codec}; use lz4 or zstd")
-    return _CODEC_NAMES[codec]
+# Stored messages
 
 
-def _pack_header(header: BatchHeader) -> bytes:
-    return (
+def metadata_template(message: IpcMessage) -> tuple[bytes, bytes]:
+    """Returns the parts of a message's stored metadata that come before and after the batch header."""
+    nodes, buffers = message.nodes, message.buffers
+    buffers_at, table = _NODES + len(nodes) + 8, _RECORD_BATCH_TABLE
+    before = (
+        PREFIX.pack(CONTINUATION, buffers_at + len(buffers)),
+        _ROOT_AND_VTABLES[message.codec != "none"],
+        _MESSAGE.pack(48 - 4, METADATA_V5, RECORD_BATCH, table - 56, 72 - 60, message.body.size),
+        SIGNATURE,
+    )
+    after = (
+        bytes(PREFIX_SIZE + table - CRC_END),
+        _RECORD_BATCH.pack(
+            table - 26, _NODES - 4 - (table + 4), message.length, buffers_at - 4 - (table + 16), 256 - (table + 20)
+        ),
+        _COMPRESSION[message.codec],
+        _COUNT.pack(len(nodes) // 16),
+        nodes,
+        _COUNT.pack(len(buffers) // 16),
+        buffers,
+    )
+    return b"".join(before), b"".join(after)
+
+
+def build_metadata(template: tuple[bytes, bytes], header: BatchHeader, body_crc: int) -> bytes:
+    """Returns the stored metadata of a batch, and sets `header.crc`.
+
+    Args:
+        template: The result of `metadata_template`.
+        header: The batch's header.
+        body_crc: The CRC32C of the body.
+    """
+    before, after = template
+    before += hexlify(
         _HEADER.pack(
-            HEADER_VERSION,
+            FORMAT_VERSION,
             header.attributes,
             header.base_offset,
             header.last_offset - header.base_offset,
@@ -203,86 +294,70 @@ def _pack_header(header: BatchHeader) -> bytes:
             header.base_sequence,
             header.min_timestamp,
             header.max_timestamp,
-            0,
         )
-        .hex()
-        .encode()
     )
+    header.crc = crc = google_crc32c.extend(body_crc, before + _ZERO_CRC + after)
+    return b"%b%08x%b" % (before, crc, after)
 
 
-def build_header(message: IpcMessage, header: BatchHeader, body_crc: int) -> tuple[bytes, int]:
-    """The log's header for a batch, and the CRC that stands in it.
-
-    Args:
-        message: the batch as the producer sent it.
-        header: what the leader says of it; its `crc` is ignored.
-        body_crc: CRC32C of the body.
-
-    Returns:
-        The prefix and metadata to write before the body, and the batch's CRC32C: of the body, continued over this
-        header with the CRC's own eight digits as zeros. (The body comes first so that the CRC a producer sent can be
-        checked and ours computed in one pass over the body.)
-    """
-    nodes, buffers = message.nodes, message.buffers
-    buffers_at = _NODES_AT + len(nodes) + 8
-    parts = (
-        _PREFIX.pack(CONTINUATION, buffers_at + len(buffers)),
-        _FRONT[message.codec != "none"],
-        _MESSAGE.pack(48 - 4, METADATA_V5, RECORD_BATCH, _RECORD_BATCH_TABLE - 56, 72 - 60, message.body.size),
-        _KEY_VALUE,
-        _pack_header(header),
-        _GAP,
-        _RECORD_BATCH.pack(
-            _RECORD_BATCH_TABLE - 26, _NODES_AT - 4 - (_RECORD_BATCH_TABLE + 4), message.length,
-            buffers_at - 4 - (_RECORD_BATCH_TABLE + 16), 256 - (_RECORD_BATCH_TABLE + 20),
-        ),
-        _COMPRESSION[message.codec],
-        _COUNT.pack(len(nodes) // 16),
-        nodes,
-        _COUNT.pack(len(buffers) // 16),
-        buffers,
-    )  # fmt: skip
-    raw = b"".join(parts)
-    crc = google_crc32c.extend(body_crc, raw)
-    return raw[:CRC_AT] + b"%08x" % crc + raw[CRC_END:], crc
+def to_log_batch(message: IpcMessage, header: BatchHeader) -> LogBatch:
+    """Returns the stored form of a message, and sets `header.crc`."""
+    return LogBatch(header, build_metadata(metadata_template(message), header, crc_of(message.body)), message.body)
 
 
-def read_header(header: bytes) -> BatchHeader:
-    """Reads the `BatchHeader` out of a message header that `build_header` made.
-
-    Args:
-        header: prefix and metadata of the message.
+def read_header(metadata: bytes) -> BatchHeader:
+    """Returns the batch header in stored metadata. It checks neither the version nor the CRC.
 
     Raises:
-        CorruptRecord: there is no such header, or it is damaged.
+        CorruptRecord: The metadata contains no readable header.
     """
     try:
-        values = _HEADER.unpack(bytes.fromhex(header[VALUE_AT : VALUE_AT + VALUE_DIGITS].decode("ascii")))
+        values = _HEADER.unpack(bytes.fromhex(metadata[VALUE_AT:CRC_AT].decode("ascii")))
+        crc = int(metadata[CRC_AT:CRC_END], 16)
     except (ValueError, struct.error) as error:
-        raise CorruptRecord("the batch header in the log is damaged") from error
-    version, attributes, base, delta, count, epoch, pid, pepoch, seq, min_ts, max_ts, crc = values
-    if version != HEADER_VERSION:
-        raise CorruptRecord(f"batch header version {version} is not known here; a newer rayqueue wrote this log")
-    return BatchHeader(base, base + delta, count, epoch, pid, pepoch, seq, min_ts, max_ts, attributes, crc)
+        raise CorruptRecord("The batch header is corrupt.") from error
+    _, attributes, base, delta, count, epoch, producer, producer_epoch, sequence, low, high = values
+    return BatchHeader(base, base + delta, count, epoch, producer, producer_epoch, sequence, low, high, attributes, crc)
 
 
-def body_length(header: bytes) -> int:
-    """The length of the body that follows a message header made by `build_header`, bytes.
+def check_version(metadata: bytes, body: Bytes) -> None:
+    """Checks that a stored message was not written in another format version.
+
+    A flipped bit can also change the version. The CRC identifies that case, because it matches again once the version
+    is restored. This function then returns normally, and the caller's CRC check fails.
 
     Raises:
-        CorruptRecord: the header is too short to say.
+        UnsupportedVersion: The message has another format version.
     """
-    if len(header) < BODY_LENGTH_AT + 8:
-        raise CorruptRecord("the batch header in the log is cut short")
-    return int(struct.unpack_from("<q", header, BODY_LENGTH_AT)[0])
+    digits = metadata[VALUE_AT : VALUE_AT + 2]
+    if digits == VERSION_DIGITS or b"rayqueue" not in metadata[:VALUE_AT]:
+        return
+    if len(digits) < 2 or digits.strip(b"0123456789abcdef"):
+        return
+    restored = metadata[:VALUE_AT] + VERSION_DIGITS + metadata[VALUE_AT + 2 : CRC_AT] + _ZERO_CRC + metadata[CRC_END:]
+    if b"%08x" % google_crc32c.extend(crc_of(body), restored) != metadata[CRC_AT:CRC_END]:
+        raise UnsupportedVersion(
+            f"A batch has format version {int(digits, 16)}, but this release supports only version {FORMAT_VERSION}. "
+            "Upgrade rayqueue."
+        )
 
 
-def message_crc(header: bytes, body: pa.Buffer | bytes) -> int:
-    """The CRC32C a batch with this header and body should have (see `build_header`)."""
-    raw = header[:CRC_AT] + _ZERO_CRC + header[CRC_END:]
-    return int(google_crc32c.extend(crc_of(body), raw))
+def decompressed_size(batch: LogBatch) -> int:
+    """Returns the bytes that a batch counts towards fetch limits: its metadata and its decompressed body."""
+    if not batch.header.attributes & COMPRESSION_MASK:
+        return len(batch.metadata) + len(batch.body)
+    return compressed_message_size(batch.metadata, batch.body)
 
 
-def wire_crc(message: IpcMessage, body_crc: int) -> int:
-    """The CRC32C that travels beside a produced message: of its body, continued over its header as sent."""
-    return int(google_crc32c.extend(body_crc, message.header))
+def compressed_message_size(metadata: Bytes, body: Bytes) -> int:
+    """Returns `decompressed_size` for a stored message with a compressed body.
+
+    Callers use this before the CRC is checked. A corrupt message therefore counts with its stored size, and the error
+    is left to the CRC check.
+    """
+    try:
+        buffers_at = NODES_AT + 16 * _UINT32.unpack_from(metadata, NODES_AT - 4)[0] + 8
+        size = decompressed_body_size(bytes(metadata[buffers_at:]), body)
+    except (CorruptRecord, struct.error):
+        size = 0
+    return len(metadata) + (size if len(body) < size <= _MAX_DECOMPRESSED_SIZE else len(body))

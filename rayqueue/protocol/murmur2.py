@@ -1,7 +1,7 @@
-"""Kafka's murmur2, for one key and for a whole Arrow column at once.
+"""Kafka's murmur2 hash, for one key or for a whole Arrow column.
 
-Source: org.apache.kafka.common.utils.Utils.murmur2 (Austin Appleby's MurmurHash2, 32 bits, seed 0x9747b28c). A keyed
-record's partition is `(murmur2(key) & 0x7fffffff) % partitions`, so keys land where Kafka puts them.
+The partition of a keyed record is `(murmur2(key) & 0x7fffffff) % partitions`, as in Kafka's Java producer. The
+algorithm is Austin Appleby's 32-bit MurmurHash2 with the seed 0x9747b28c.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import numpy.typing as npt
 _SEED = 0x9747B28C
 _M = 0x5BD1E995
 _MASK = 0xFFFFFFFF
-# Below so many keys the per-call cost of NumPy is more than that of the scalar loop.
+# Up to this many keys, the scalar loop is faster than NumPy.
 _SCALAR_KEYS = 12
 
 _TAIL_MASKS = np.array([0, 0xFF, 0xFFFF, 0xFFFFFF], dtype=np.uint32)
 
 
 def murmur2(key: bytes) -> int:
-    """The hash of one key, as an unsigned 32-bit number."""
+    """Returns the hash of one key as an unsigned 32-bit integer."""
     length = len(key)
     h = (_SEED ^ length) & _MASK
     whole = length & ~3
@@ -34,26 +34,23 @@ def murmur2(key: bytes) -> int:
 
 
 def murmur2_column(data: npt.NDArray[np.uint8], offsets: npt.NDArray[np.int64]) -> npt.NDArray[np.uint32]:
-    """The hashes of n keys that stand back to back, as in an Arrow binary array.
+    """Returns the hashes of n keys that are stored as in an Arrow binary array.
 
     Args:
-        data: uint8, the bytes of the keys.
-        offsets: int64, n + 1 positions in `data`; key i is data[offsets[i]:offsets[i + 1]].
-
-    Returns:
-        uint32 of shape (n,).
+        data: The concatenated keys.
+        offsets: The n + 1 positions that delimit the keys. Key i is ``data[offsets[i]:offsets[i + 1]]``.
     """
     count = len(offsets) - 1
     if count <= _SCALAR_KEYS:
         raw = [data[offsets[i] : offsets[i + 1]].tobytes() for i in range(count)]
         return np.array([murmur2(key) for key in raw], dtype=np.uint32)
     first, last = int(offsets[0]), int(offsets[-1])
-    # Three bytes of padding, so that four can be read at any position of a key's last, partial block.
+    # The padding allows a four-byte read at the last, partial block of any key.
     padded = np.zeros(last - first + 4, dtype=np.uint8)
     padded[: last - first] = data[first:last]
     starts = offsets[:-1] - first
     lengths = np.diff(offsets)
-    # words[i] is the little-endian number in the four bytes from i on: an overlapping view, nothing is copied.
+    # words[i] is the little-endian integer that starts at byte i. The elements of this view overlap.
     words: npt.NDArray[np.uint32] = np.ndarray((len(padded) - 3,), dtype="<u4", buffer=padded, strides=(1,))
     with np.errstate(over="ignore"):
         return _hash(words, starts, lengths)
@@ -88,5 +85,5 @@ def _hash(
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """The partition of one key among `partitions`."""
+    """Returns the partition of a key in a topic with the given number of partitions."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions

@@ -1,15 +1,17 @@
-"""The Arrow schemas of topics.
+"""The Arrow schemas of topics, and helpers that build their columns.
 
-A topic's *log schema* is what stands on disk: for a default topic Kafka's record (`key`, `value`, `headers`,
-`timestamp`), for a typed topic the user's columns and `timestamp` last. `timestamp` is always int64 milliseconds
-(Arrow timestamp[ms, UTC]).
+The *log schema* of a topic is the schema of its segments. A default topic has the fields of a Kafka record: `key`,
+`value`, `headers` and `timestamp`. A typed topic has the user's columns, followed by `timestamp`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import SchemaMismatch
+from rayqueue.errors import RecordTooLarge, SchemaMismatch
 
 TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
 HEADERS_TYPE = pa.map_(pa.string(), pa.binary())
@@ -22,17 +24,18 @@ DEFAULT_SCHEMA = pa.schema(
     ]
 )
 RESERVED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp", "timestamp_type", "key", "headers"})
-MAX_TIMESTAMP_MS = 9_000_000_000_000  # in the year 2255: fits Python's datetime and Arrow's nanoseconds
+MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
 MAX_COLUMNS = 1000
 MAX_DEPTH = 16
 
 
 def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
-    """The type a column has in the log: as given, but plain text and bytes for views, dictionaries decoded (no
-    dictionary batches stand in the log), and of extension types what they are made of.
+    """Returns the type that a column of type `kind` has in the log.
+
+    Views become plain strings or binaries, dictionaries become their values, and extension types become their storage.
 
     Raises:
-        SchemaMismatch: the type is not on the list of types a log may hold.
+        SchemaMismatch: The log cannot store the type.
     """
     types = pa.types
     if depth > MAX_DEPTH:
@@ -62,11 +65,10 @@ def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
 
 
 def plain_type(kind: pa.BaseExtensionType) -> pa.DataType:
-    """What an extension type is made of: of Arrow's tensors, and those of Ray Data, as many lists as they have
-    dimensions.
+    """Returns the storage type of an extension type. A tensor becomes one nested list for each dimension.
 
-    Ray Data makes tensors of NumPy arrays. Those whose rows differ in length are a struct with the rows as `data`;
-    those that differ in more than that stay a struct here, which fits no list.
+    Ray Data stores a tensor of varying shape as a struct with a `data` field. If the tensor has one dimension, the
+    result is the type of that field. Otherwise the result is the struct.
     """
     shape = tuple(getattr(kind, "shape", ()))
     storage = kind.storage_type
@@ -74,14 +76,14 @@ def plain_type(kind: pa.BaseExtensionType) -> pa.DataType:
         return storage
     if shape == (None,):
         return storage.field("data").type
-    made = storage.value_type
+    nested = storage.value_type
     for size in reversed(shape):
-        made = pa.list_(made, size)
-    return made
+        nested = pa.list_(nested, size)
+    return nested
 
 
 def leaf_types(kind: pa.DataType) -> list[pa.DataType]:
-    """The types inside lists, maps and structs, however deep; of any other type, itself."""
+    """Returns the types at the leaves of nested lists, maps and structs. Any other type is its own leaf."""
     return [leaf for i in range(kind.num_fields) for leaf in leaf_types(kind.field(i).type)] or [kind]
 
 
@@ -101,10 +103,10 @@ def _is_plain(kind: pa.DataType) -> bool:
 
 
 def typed_log_schema(schema: pa.Schema) -> pa.Schema:
-    """The log schema of a typed topic with the user's `schema`.
+    """Returns the log schema of a typed topic with the user's `schema`.
 
     Raises:
-        SchemaMismatch: a column's name is reserved or doubled, its type cannot be stored, or there are none.
+        SchemaMismatch: The number of columns is invalid, a name is reserved or repeated, or a type cannot be stored.
     """
     names = schema.names
     if not names or len(names) > MAX_COLUMNS:
@@ -112,25 +114,62 @@ def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     reserved = sorted(RESERVED_COLUMNS.intersection(names))
     if reserved:
         raise SchemaMismatch(f"These column names are reserved: {', '.join(reserved)}. Rename the columns.")
-    doubled = sorted({name for name in names if names.count(name) > 1})
-    if doubled:
-        raise SchemaMismatch(f"These column names occur twice: {', '.join(doubled)}. Rename the columns.")
+    repeated = sorted({name for name in names if names.count(name) > 1})
+    if repeated:
+        raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
     fields = [pa.field(f.name, storable_type(f.type), f.nullable) for f in schema]
     return pa.schema([*fields, pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)])
 
 
 def serialize_schema(schema: pa.Schema) -> bytes:
-    """The schema as an IPC message, without its metadata."""
+    """Returns the schema as an IPC message, without its metadata."""
     return bytes(schema.remove_metadata().serialize())
 
 
 def deserialize_schema(data: bytes) -> pa.Schema:
-    """The schema of such a message.
+    """Returns the schema in an IPC message.
 
     Raises:
-        SchemaMismatch: the bytes are no schema.
+        SchemaMismatch: The bytes are not a schema message.
     """
     try:
         return pa.ipc.read_schema(pa.py_buffer(data))
     except (pa.ArrowInvalid, OSError) as error:
-        raise SchemaMismatch(f"the bytes given as a schema are not one: {error}") from error
+        raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error}") from error
+
+
+def binary_array(values: Sequence[bytes | None]) -> pa.Array:
+    """Returns the values as an Arrow binary array.
+
+    `pa.array` is avoided because its first call imports pandas, which takes half a second and 25 MB.
+
+    Raises:
+        RecordTooLarge: The values have 2 GiB or more in total.
+    """
+    count = len(values)
+    bitmap, null_count = None, 0
+    try:
+        data = b"".join(values)  # type: ignore[arg-type]
+    except TypeError:
+        valid = np.fromiter((value is not None for value in values), np.bool_, count)
+        bitmap, null_count = pa.py_buffer(np.packbits(valid, bitorder="little")), count - int(np.count_nonzero(valid))
+        values = [value or b"" for value in values]
+        data = b"".join(values)  # type: ignore[arg-type]
+    if len(data) >= 1 << 31:
+        raise RecordTooLarge(f"{len(data)} bytes do not fit into one batch. Lower buffer.memory or send less at once.")
+    offsets = np.zeros(count + 1, dtype=np.int32)
+    np.cumsum(np.fromiter(map(len, values), np.int32, count), out=offsets[1:])  # type: ignore[arg-type]
+    return pa.Array.from_buffers(pa.binary(), count, [bitmap, pa.py_buffer(offsets), pa.py_buffer(data)], null_count)
+
+
+def nulls(rows: int, kind: pa.DataType) -> pa.Array:
+    """Returns a column of nulls that is small when it is serialized.
+
+    `pa.nulls` uses one large zeroed buffer for all buffers of a map, including the empty ones. Arrow would serialize
+    those in full with every slice of the column.
+    """
+    if not pa.types.is_map(kind):
+        return pa.nulls(rows, kind)
+    bitmap, offsets = pa.py_buffer(bytes(-(-rows // 8))), pa.py_buffer(bytes(4 * (rows + 1)))
+    entries = pa.nulls(0, pa.struct([kind.key_field, kind.item_field]))
+    return pa.Array.from_buffers(kind, rows, [bitmap, offsets], rows, children=[entries])

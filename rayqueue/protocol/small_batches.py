@@ -1,17 +1,16 @@
-"""Small batches of the default schema, written and read without Arrow: what a lone record costs is its latency.
+"""Encoding and decoding of small batches of the default schema with `struct` instead of pyarrow.
 
-An Arrow array, a record batch and a NumPy call cost microseconds each however little is in them; the way of one record
-through them took some fifty on either side. Here the bytes are laid out and taken apart with `struct`, in five.
-What is written is what pyarrow reads: a record batch message of `DEFAULT_SCHEMA`, not compressed, buffers padded to
-8 bytes. What is read is a batch as it stands in the log, under the header that `ipc.build_header` lays out and with a
-body that anybody may have written: every count, length and offset in it is checked before it is used.
+Every pyarrow or NumPy call costs microseconds regardless of the data size. One record takes about 50 microseconds with
+pyarrow and about 5 with this module, on both the producer and the consumer.
 
-The body, column by column (Arrow columnar format, "Variable-size Binary Layout", "Map")::
+The writer produces an ordinary uncompressed IPC message. The reader accepts a stored batch from any writer, and checks
+every count, length and offset before it uses it. The body has these buffers, each padded to 8 bytes::
 
-    key, value   validity bitmap (absent without nulls) | n + 1 int32 ends | bytes
-    headers      bitmap | n + 1 int32 ends of the pairs; a pair: struct without bitmap;
-                 m names: no bitmap | m + 1 ends | UTF-8; m values: bitmap | m + 1 ends | bytes
-    timestamp    no bitmap | n int64, ms
+    key, value   validity bitmap (empty without nulls) | n + 1 int32 offsets | bytes
+    headers      validity bitmap | n + 1 int32 offsets | empty bitmap of the m pairs
+      names      empty bitmap | m + 1 int32 offsets | UTF-8
+      values     validity bitmap | m + 1 int32 offsets | bytes
+    timestamp    empty bitmap | n int64 values
 """
 
 from __future__ import annotations
@@ -26,12 +25,11 @@ import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord
 from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import BatchHeader
 
 Pairs: TypeAlias = "Sequence[tuple[str, bytes | None]]"
 
-# Up to here this way is the faster one, whatever the records hold (without keys and headers a batch is written faster
-# up to 1,000 records). Reading ends earlier: Arrow makes nothing of a column that nobody asks for.
+# Within these limits, this module is faster than pyarrow. The limit for reading is lower because pyarrow does not
+# convert columns that the caller never accesses.
 WRITE_RECORDS_MAX = 256
 READ_RECORDS_MAX = 64
 READ_PAIRS_MAX = 16
@@ -39,13 +37,13 @@ BYTES_MAX = 256 * 1024
 
 _NODES = 7  # key, value, headers, its struct, names, values; timestamp
 _BUFFERS = 17
-_ENDS = [struct.Struct(f"<{count + 1}i") for count in range(WRITE_RECORDS_MAX + 1)]
+_OFFSETS = [struct.Struct(f"<{count + 1}i") for count in range(WRITE_RECORDS_MAX + 1)]
 _TIMES = [struct.Struct(f"<{count}q") for count in range(WRITE_RECORDS_MAX + 1)]
 _PAD = [bytes(-size % 8) for size in range(8)]
 
-# --- writing -------------------------------------------------------------------------------------------------------
+# Writing
 
-# The flatbuffer (see `ipc`, but without custom metadata). Positions in it, counted behind the prefix:
+# The flatbuffer is like the one in `ipc`, but has no custom metadata. Positions are counted from its start:
 #   0    u32 -> Message; 4 vtable of Message; 16 vtable of RecordBatch
 #   32   Message: -> RecordBatch, body length, version, type
 #   52   RecordBatch: length, -> nodes, -> buffers
@@ -66,8 +64,8 @@ _INT64 = struct.Struct("<q")
 assert len(_START) == 48 and _HEADER.size == ipc.PREFIX_SIZE + _METADATA_SIZE
 
 
-# Part of a body: how many nulls; position and length of each of its buffers; their bytes; where they end. (A tuple
-# without names: to make a named one takes longer than the work.)
+# An encoded column: its null count, the position and length of each buffer, its bytes, and the position of its end.
+# This is a plain tuple because creating a named tuple takes longer than encoding the column.
 _Column: TypeAlias = "tuple[int, tuple[int, ...], bytes, int]"
 
 
@@ -77,75 +75,49 @@ def write_message(
     headers: Sequence[Pairs | None] | None,
     times: Sequence[int],
 ) -> tuple[bytes, int]:
-    """A record batch message of the default schema, and its CRC32C as it travels beside it (`ipc.wire_crc`).
+    """Returns a record batch message of the default schema and its `ipc.wire_crc`.
 
     Args:
-        keys, values: n each, 1 <= n <= WRITE_RECORDS_MAX; together far below 2 GiB. keys: None, nobody has one.
-        headers: the pairs of each record; None: nobody has any.
-        times: n, ms since the epoch.
+        keys: The key of each record, or None if no record has one.
+        values: The value of each record. There must be between 1 and `WRITE_RECORDS_MAX` records.
+        headers: The headers of each record, or None if no record has any.
+        times: The timestamp of each record, in milliseconds since the epoch.
     """
     count = len(values)
-    key_nulls, of_keys, key_data, at = _nulls(count, 0) if keys is None else _binary(keys, 0)
-    value_nulls, of_values, value_data, at = _binary(values, at)
+    key_nulls, key_buffers, key_data, at = _write_nulls(count, 0) if keys is None else _write_binary(keys, 0)
+    value_nulls, value_buffers, value_data, at = _write_binary(values, at)
     if headers is None:
         pairs = pair_nulls = 0
-        header_nulls, of_headers, header_data, at = _nulls(count, at)
-        of_pairs: tuple[int, ...] = (at, 0, at, 4, at + 8, 0, at + 8, 0, at + 8, 4, at + 16, 0)
+        header_nulls, header_buffers, header_data, at = _write_nulls(count, at)
+        pair_buffers: tuple[int, ...] = (at, 0, at, 4, at + 8, 0, at + 8, 0, at + 8, 4, at + 16, 0)
         pair_data, at = bytes(16), at + 16
     else:
-        header_nulls, of_headers, header_data, at = _lists(headers, at)
-        pairs, pair_nulls, of_pairs, pair_data, at = _pairs(headers, at)
+        header_nulls, header_buffers, header_data, at = _write_lists(headers, at)
+        pairs, pair_nulls, pair_buffers, pair_data, at = _write_pairs(headers, at)
     body = b"".join((key_data, value_data, header_data, pair_data, _TIMES[count].pack(*times)))
     header = _HEADER.pack(
         *(_START, len(body), _TYPE, count, _NODES_HEAD),
         *(count, key_nulls, count, value_nulls, count, header_nulls, pairs, 0, pairs, 0, pairs, pair_nulls, count, 0),
         _BUFFERS_HEAD,
-        *of_keys,
-        *of_values,
-        *of_headers,
-        *of_pairs,
+        *key_buffers,
+        *value_buffers,
+        *header_buffers,
+        *pair_buffers,
         *(at, 0, at, 8 * count),
     )
     return header + body, google_crc32c.extend(google_crc32c.value(body), header)
 
 
-# In a message as `_HEADER` lays it out: where the stretches begin that all have in common, and what lies between them.
-_BODY_LENGTH_AT, _TYPE_AT, _ROWS_AT = 48, 56, 64
-_NODES_AT = 72 + len(_NODES_HEAD)
-_NODES_END = _NODES_AT + 16 * _NODES
-_BUFFERS_AT = _NODES_END + len(_BUFFERS_HEAD)
-assert _HEADER.size == _BUFFERS_AT + 16 * _BUFFERS
-
-
-def split_small(message: pa.Buffer) -> ipc.IpcMessage | None:
-    """`ipc.split_message` for what `write_message` makes, told by its fixed bytes; None for any other message."""
-    size = message.size - _HEADER.size
-    if size < 0:
-        return None
-    header = message.slice(0, _HEADER.size).to_pybytes()
-    if (
-        header[:_BODY_LENGTH_AT] != _START
-        or header[_TYPE_AT:_ROWS_AT] != _TYPE
-        or header[_NODES_AT - len(_NODES_HEAD) : _NODES_AT] != _NODES_HEAD
-        or header[_NODES_END:_BUFFERS_AT] != _BUFFERS_HEAD
-        or _INT64.unpack_from(header, _BODY_LENGTH_AT)[0] != size
-    ):
-        return None
-    rows = _INT64.unpack_from(header, _ROWS_AT)[0]
-    body = message.slice(_HEADER.size, size)
-    return ipc.IpcMessage(rows, header[_NODES_AT:_NODES_END], header[_BUFFERS_AT:], "none", header, body)
-
-
-def _nulls(count: int, at: int) -> _Column:
-    """A column of nulls, from `at` on: bitmap, ends, and a third buffer without bytes."""
+def _write_nulls(count: int, at: int) -> _Column:
+    """Encodes a column of nulls that starts at position `at`."""
     bits, length = (count + 7) // 8, 4 * count + 4
     start = at + (bits + 7 & ~7)
     end = start + (length + 7 & ~7)
     return count, (at, bits, start, length, end, 0), bytes(end - at), end
 
 
-def _binary(values: Sequence[bytes | None], at: int) -> _Column:
-    """A column of bytes, from `at` on."""
+def _write_binary(values: Sequence[bytes | None], at: int) -> _Column:
+    """Encodes a binary column that starts at position `at`."""
     nulls, bits, bitmap = 0, 0, b""
     try:
         data = b"".join(values)  # type: ignore[arg-type]
@@ -153,79 +125,78 @@ def _binary(values: Sequence[bytes | None], at: int) -> _Column:
         nulls, bits, bitmap = _validity(values)
         values = [value or b"" for value in values]
         data = b"".join(values)  # type: ignore[arg-type]
-    length, ends = _ends(values)  # type: ignore[arg-type]
+    length, offsets = _pack_offsets(values)  # type: ignore[arg-type]
     start = at + len(bitmap)
-    middle, size = start + len(ends), len(data)
+    middle, size = start + len(offsets), len(data)
     pad = _PAD[size & 7]
     buffers = (at, bits, start, length, middle, size)
-    return nulls, buffers, bitmap + ends + data + pad, middle + size + len(pad)
+    return nulls, buffers, bitmap + offsets + data + pad, middle + size + len(pad)
 
 
-def _lists(lists: Sequence[Pairs | None], at: int) -> _Column:
-    """The outer part of a map column, from `at` on: bitmap, ends, and the absent bitmap of its structs."""
+def _write_lists(lists: Sequence[Pairs | None], at: int) -> _Column:
+    """Encodes the outer level of the headers column, which starts at position `at`."""
     nulls, bits, bitmap = _validity(lists) if None in lists else (0, 0, b"")
-    length, ends = _ends([some or () for some in lists])
+    length, offsets = _pack_offsets([items or () for items in lists])
     start = at + len(bitmap)
-    end = start + len(ends)
-    return nulls, (at, bits, start, length, end, 0), bitmap + ends, end
+    end = start + len(offsets)
+    return nulls, (at, bits, start, length, end, 0), bitmap + offsets, end
 
 
-def _pairs(lists: Sequence[Pairs | None], at: int) -> tuple[int, int, tuple[int, ...], bytes, int]:
-    """The inner part of the headers' map: how many pairs, and a column of names and one of values."""
-    pairs = [pair for some in lists if some for pair in some]
-    _, of_names, names, at = _binary([name.encode() for name, _ in pairs], at)
-    nulls, of_values, values, at = _binary([value for _, value in pairs], at)
-    return len(pairs), nulls, of_names + of_values, names + values, at
+def _write_pairs(lists: Sequence[Pairs | None], at: int) -> tuple[int, int, tuple[int, ...], bytes, int]:
+    """Encodes the header names and values. Returns the number of pairs, followed by the fields of a `_Column`."""
+    pairs = [pair for items in lists if items for pair in items]
+    _, name_buffers, names, at = _write_binary([name.encode() for name, _ in pairs], at)
+    nulls, value_buffers, values, at = _write_binary([value for _, value in pairs], at)
+    return len(pairs), nulls, name_buffers + value_buffers, names + values, at
 
 
 def _validity(values: Sequence[object]) -> tuple[int, int, bytes]:
-    """How many are None; and the bitmap that says which are not: its length, and it, padded."""
-    number = sum(1 << place for place, value in enumerate(values) if value is not None)
+    """Returns the null count, the length of the validity bitmap, and the padded bitmap."""
+    number = sum(1 << index for index, value in enumerate(values) if value is not None)
     bits = (len(values) + 7) // 8
     return values.count(None), bits, number.to_bytes(bits + 7 & ~7, "little")
 
 
-def _ends(values: Sequence[Sequence[object]]) -> tuple[int, bytes]:
-    """The running sum of lengths from 0 on, as int32: its length in bytes, and it, padded."""
-    packed = _ends_of(len(values)).pack(*accumulate(map(len, values), initial=0))
+def _pack_offsets(values: Sequence[Sequence[object]]) -> tuple[int, bytes]:
+    """Returns the length of the values' offsets buffer, and the padded buffer."""
+    packed = _offsets_struct(len(values)).pack(*accumulate(map(len, values), initial=0))
     length = len(packed)
     return length, packed + b"\0\0\0\0" if length & 7 else packed
 
 
-def _ends_of(count: int) -> struct.Struct:
-    return _ENDS[count] if count <= WRITE_RECORDS_MAX else struct.Struct(f"<{count + 1}i")
+def _offsets_struct(count: int) -> struct.Struct:
+    return _OFFSETS[count] if count <= WRITE_RECORDS_MAX else struct.Struct(f"<{count + 1}i")
 
 
-# --- reading -------------------------------------------------------------------------------------------------------
+# Reading
 
-# A header as `ipc.build_header` lays it out for such a batch. What differs from batch to batch: body length, the
-# `BatchHeader`, and the numbers: rows, nodes, buffers. The stretches between them must be as they are here.
-_LOG_HEADER = ipc.build_header(
-    ipc.IpcMessage(0, bytes(16 * _NODES), bytes(16 * _BUFFERS), "none", b"", pa.py_buffer(b"")),
-    BatchHeader(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0),
-    0,
-)[0]
-_BODY_AT = len(_LOG_HEADER)
+# The stored metadata of a default batch. Only the ranges in _VARIABLE differ between batches.
+_STORED_METADATA = bytes(ipc.VALUE_DIGITS).join(
+    ipc.metadata_template(ipc.IpcMessage(0, bytes(16 * _NODES), bytes(16 * _BUFFERS), "none", b"", pa.py_buffer(b"")))
+)
+_BODY_AT = len(_STORED_METADATA)
 _NUMBERS = struct.Struct(f"<q24x{2 * _NODES}q8x{2 * _BUFFERS}q")
 assert ipc.ROWS_AT + _NUMBERS.size == _BODY_AT
-_DIFFERING = (
+_VARIABLE = (
     (ipc.BODY_LENGTH_AT, ipc.BODY_LENGTH_AT + 8),
     (ipc.VALUE_AT, ipc.VALUE_AT + ipc.VALUE_DIGITS),
     (ipc.ROWS_AT, ipc.ROWS_AT + 8),
     (ipc.NODES_AT, ipc.NODES_AT + 16 * _NODES),
     (ipc.NODES_AT + 16 * _NODES + 8, _BODY_AT),
 )
-_FIXED = [(start, end, _LOG_HEADER[start:end]) for (_, start), (end, _) in pairwise(((0, 0), *_DIFFERING))]
-# Where the buffers of the columns begin among the numbers; a bitmap, ends and bytes are six.
-_KEYS, _VALUES, _LISTS, _NAMES, _CONTENTS, _STAMP_BITS, _STAMPS = 15, 21, 27, 33, 39, 45, 47
+_FIXED = [(start, end, _STORED_METADATA[start:end]) for (_, start), (end, _) in pairwise(((0, 0), *_VARIABLE))]
+# The index in _NUMBERS of each column's first buffer. Each buffer has a position and a length.
+_KEYS, _VALUES, _LISTS, _NAMES, _CONTENTS, _TIMESTAMP_BITMAP, _TIMESTAMPS = 15, 21, 27, 33, 39, 45, 47
 
 
 class Records(NamedTuple):
-    """The records of a batch, a list a column.
+    """The records of a batch, with one list for each column.
 
     Attributes:
-        keys, values: bytes or None each. headers: pairs of each record; None: nobody has any.
-        times: ms since the epoch.
+        keys: The key of each record.
+        values: The value of each record.
+        headers: The headers of each record, or None if no record has any.
+        times: The timestamp of each record, in milliseconds since the epoch.
     """
 
     keys: list[bytes | None]
@@ -235,17 +206,18 @@ class Records(NamedTuple):
 
 
 def read_batch(message: bytes, header_length: int, rows: int) -> Records | None:
-    """The records of a batch of the default schema as it stands in the log.
+    """Decodes a stored batch of the default schema. It does not check the CRC.
 
     Args:
-        message: all of it; its CRC32C has been looked at, or nobody wants it looked at.
-        header_length: of its prefix and metadata, bytes. rows: how many records it should have.
+        message: The whole message.
+        header_length: The length of its metadata, in bytes.
+        rows: The number of records according to the index.
 
     Returns:
-        None where the layout is another one (compressed, other columns, many records): that is for pyarrow.
+        The records, or None if the batch is compressed, is too large or has another schema.
 
     Raises:
-        CorruptRecord: it contradicts itself.
+        CorruptRecord: The batch is inconsistent.
     """
     size = len(message) - _BODY_AT
     if header_length != _BODY_AT or size < 0 or not 0 < rows <= READ_RECORDS_MAX:
@@ -255,91 +227,95 @@ def read_batch(message: bytes, header_length: int, rows: int) -> Records | None:
             return None
     numbers = _NUMBERS.unpack_from(message, ipc.ROWS_AT)
     length, keys, key_nulls, values, value_nulls, lists, list_nulls, pairs, struct_nulls = numbers[:9]
-    names, name_nulls, contents, content_nulls, stamps, stamp_nulls = numbers[9:_KEYS]
+    names, name_nulls, contents, content_nulls, timestamps, timestamp_nulls = numbers[9:_KEYS]
     if struct_nulls or name_nulls or names != pairs or contents != pairs or pairs > READ_PAIRS_MAX:
         return None
-    if _INT64.unpack_from(message, ipc.BODY_LENGTH_AT)[0] != size or stamp_nulls:
-        raise CorruptRecord("its header contradicts its body")
-    if not rows == length == keys == values == lists == stamps:
-        raise CorruptRecord(f"it holds {length} rows where {rows} should be")
-    stamps_at, stamps_length = numbers[_STAMPS:]
+    if _INT64.unpack_from(message, ipc.BODY_LENGTH_AT)[0] != size or timestamp_nulls:
+        raise CorruptRecord("the metadata does not match the body")
+    if not rows == length == keys == values == lists == timestamps:
+        raise CorruptRecord(f"it has {length} rows instead of {rows}")
+    timestamps_at, timestamps_length = numbers[_TIMESTAMPS:]
     return Records(
         _read_binary(message, size, rows, key_nulls, *numbers[_KEYS:_VALUES]),
         _read_binary(message, size, rows, value_nulls, *numbers[_VALUES:_LISTS]),
         None if list_nulls == rows else _read_headers(message, size, rows, list_nulls, pairs, content_nulls, numbers),
-        _TIMES[rows].unpack_from(message, _place(size, stamps_at, stamps_length, 8 * rows)),
+        _TIMES[rows].unpack_from(message, _buffer_start(size, timestamps_at, timestamps_length, 8 * rows)),
     )
 
 
-def _place(size: int, at: int, length: int, wanted: int) -> int:
-    """Where in the message a buffer begins that must lie in the body and have `wanted` bytes."""
-    if not (at >= 0 and wanted <= length <= size - at):
-        raise CorruptRecord("a buffer lies outside of its body, or is too short")
+def _buffer_start(size: int, at: int, length: int, min_length: int) -> int:
+    """Returns the position of a buffer in the message, after checking its bounds and its length."""
+    if not (at >= 0 and min_length <= length <= size - at):
+        raise CorruptRecord("a buffer is outside the body or too short")
     return _BODY_AT + at
 
 
-def _read_ends(message: bytes, size: int, count: int, at: int, length: int, limit: int) -> Sequence[int]:
-    """The n + 1 ends of n things in something of length `limit`."""
-    start = _place(size, at, length, 4 * count + 4)  # first: it bounds the count
-    ends = _ends_of(count).unpack_from(message, start)
-    if ends[0] < 0 or ends[-1] > limit or (ends[0] > ends[1] if count == 1 else list(ends) != sorted(ends)):
-        raise CorruptRecord("its offsets do not ascend within the data")
-    return ends
+def _read_offsets(message: bytes, size: int, count: int, at: int, length: int, limit: int) -> Sequence[int]:
+    """Returns the `count` + 1 offsets of a column whose data has the length `limit`."""
+    start = _buffer_start(size, at, length, 4 * count + 4)  # This check also bounds the count.
+    offsets = _offsets_struct(count).unpack_from(message, start)
+    if (
+        offsets[0] < 0
+        or offsets[-1] > limit
+        or (offsets[0] > offsets[1] if count == 1 else list(offsets) != sorted(offsets))
+    ):
+        raise CorruptRecord("the offsets of a column are out of order or out of range")
+    return offsets
 
 
 def _read_valid(message: bytes, size: int, count: int, nulls: int, at: int, length: int) -> list[bool]:
-    """Which of n things are not null."""
-    wanted = (count + 7) // 8
-    start = _place(size, at, length, wanted)
-    bits = int.from_bytes(message[start : start + wanted], "little")
-    valid = [bits >> place & 1 == 1 for place in range(count)]
+    """Returns whether each of `count` values is not null."""
+    min_length = (count + 7) // 8
+    start = _buffer_start(size, at, length, min_length)
+    bits = int.from_bytes(message[start : start + min_length], "little")
+    valid = [bits >> index & 1 == 1 for index in range(count)]
     if valid.count(False) != nulls:
-        raise CorruptRecord("its bitmap has not as many nulls as its header says")
+        raise CorruptRecord("a validity bitmap does not match its null count")
     return valid
 
 
 def _read_bytes(
-    message: bytes, size: int, count: int, ends_at: int, ends_length: int, data_at: int, data_length: int
+    message: bytes, size: int, count: int, offsets_at: int, offsets_length: int, data_at: int, data_length: int
 ) -> list[bytes]:
-    """A column of bytes, whatever stands for a null among them."""
-    start = _place(size, data_at, data_length, 0)
-    ends = _read_ends(message, size, count, ends_at, ends_length, data_length)
+    """Returns the values of a binary column, ignoring its validity bitmap."""
+    start = _buffer_start(size, data_at, data_length, 0)
+    offsets = _read_offsets(message, size, count, offsets_at, offsets_length, data_length)
     if count == 1:
-        return [message[start + ends[0] : start + ends[1]]]
+        return [message[start + offsets[0] : start + offsets[1]]]
     data = message[start : start + data_length]
-    return [data[begin:end] for begin, end in pairwise(ends)]
+    return [data[begin:end] for begin, end in pairwise(offsets)]
 
 
 def _read_binary(
     message: bytes, size: int, count: int, nulls: int, bits_at: int, bits_length: int, *bytes_at: int
 ) -> list[bytes | None]:
-    """A column of bytes or nulls; bytes_at: position and length of its ends and of its data."""
+    """Returns the values of a binary column. `bytes_at` locates its offsets and its data."""
     if nulls == count:
         return [None] * count
-    found: list[bytes | None] = [*_read_bytes(message, size, count, *bytes_at)]
+    result: list[bytes | None] = [*_read_bytes(message, size, count, *bytes_at)]
     if nulls:
         valid = _read_valid(message, size, count, nulls, bits_at, bits_length)
-        found = [value if there else None for value, there in zip(found, valid, strict=True)]
-    return found
+        result = [value if is_valid else None for value, is_valid in zip(result, valid, strict=True)]
+    return result
 
 
 def _read_headers(
     message: bytes, size: int, rows: int, nulls: int, pairs: int, content_nulls: int, numbers: Sequence[int]
 ) -> list[list[tuple[str, bytes | None]]]:
-    """The headers; [] for a record without."""
-    bits_at, bits, ends_at, length = numbers[_LISTS : _LISTS + 4]
-    ends = _read_ends(message, size, rows, ends_at, length, pairs)
-    found: list[tuple[str, bytes | None]] = []
+    """Returns the headers of each record. A record without headers has an empty list."""
+    bits_at, bits, offsets_at, length = numbers[_LISTS : _LISTS + 4]
+    offsets = _read_offsets(message, size, rows, offsets_at, length, pairs)
+    result: list[tuple[str, bytes | None]] = []
     if pairs:
-        # The names first: none is null, so that the body bounds how many pairs there are.
+        # Names are never null, so reading them first checks the number of pairs against the body.
         names = _read_bytes(message, size, pairs, *numbers[_NAMES + 2 : _CONTENTS])
-        contents = _read_binary(message, size, pairs, content_nulls, *numbers[_CONTENTS:_STAMP_BITS])
+        contents = _read_binary(message, size, pairs, content_nulls, *numbers[_CONTENTS:_TIMESTAMP_BITMAP])
         try:
-            found = [(name.decode(), content) for name, content in zip(names, contents, strict=True)]
+            result = [(name.decode(), content) for name, content in zip(names, contents, strict=True)]
         except UnicodeDecodeError as error:
-            raise CorruptRecord(f"a header's name is not text: {error}") from error
-    lists = [found[start:end] for start, end in pairwise(ends)]
+            raise CorruptRecord(f"a header name is not valid UTF-8: {error}") from error
+    lists = [result[start:end] for start, end in pairwise(offsets)]
     if nulls:
         valid = _read_valid(message, size, rows, nulls, bits_at, bits)
-        lists = [some if there else [] for some, there in zip(lists, valid, strict=True)]
+        lists = [items if is_valid else [] for items, is_valid in zip(lists, valid, strict=True)]
     return lists

@@ -1,1 +1,1 @@
-"""The log on disk: segments, their indexes, recovery, retention, and reading through mappings."""
+"""Partition logs on disk. Start with `log`, which describes the file format."""

@@ -1,18 +1,22 @@
-"""Opening a log's directory: what is there, what of it can be trusted, and what has to be cut or made again.
+"""Recovery of a log's directory when the log is opened.
 
-Below the recovery point of the checkpoint every byte was verified and fsynced: only the edges of the indexes are
-looked at, and damage found later is an error for whoever reads it, never dropped in silence. From the recovery point
-on, what a crash can have left is put right:
+Recovery first reads the directory without changing it. It trusts the index below the checkpoint's recovery point, and
+verifies every batch above it. The log ends before the first batch that is missing or invalid. Two cases are a normal
+result of a crash:
 
-* an index entry that is missing or damaged is made again from the data file;
-* the first batch that is torn, damaged or out of sequence ends the log; it and all after it is cut off.
+* After an *unclean* shutdown, such as a power loss, any data above the recovery point can be missing or garbled.
+* After the process was killed, the last batch can be incomplete. That batch was never in the index.
 
-A file is only shortened in place where no reader can have mapped the bytes: behind the last index entry. Otherwise
-the kept part is written anew and swapped in, under a new generation.
+In every other case, records that the replica may have acknowledged are lost. Recovery then raises `CorruptLog`, and the
+directory remains unchanged.
+
+Recovery deletes no batch that it cuts off. It ends the segment with an end-of-stream marker, which leaves the following
+bytes in the file, and it renames later segments to ``<offset>.dropped-<generation>``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 from dataclasses import dataclass
@@ -21,378 +25,290 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.protocol.batch_header import NO_TIMESTAMP
-from rayqueue.protocol.index_entries import ENTRY, ENTRY_SIZE, Entries, pack_entry, sound_entries
-from rayqueue.protocol.ipc import END_OF_STREAM
-from rayqueue.protocol.schemas import serialize_schema
-from rayqueue.protocol.sparse import sparse_schema
-from rayqueue.storage import checkpoint as checkpoints
-from rayqueue.storage import deletion_marks, scan, snapshots
-from rayqueue.storage.checkpoint import Checkpoint
-from rayqueue.storage.epochs import epochs_of
-from rayqueue.storage.files import PASSING, TEMPORARY, FileSystem, replace_file
-from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, Extent, segment_bases, segment_path
-from rayqueue.storage.recovered import Recovered
-from rayqueue.storage.segment import Segment
+from rayqueue.errors import CorruptLog
+from rayqueue.protocol import ipc
+from rayqueue.protocol.batch_header import ENTRY_SIZE, NO_TIMESTAMP, SPARSE_BATCH, count_valid_entries
+from rayqueue.protocol.batches import Entries, sparse_schema, unpack_entries
+from rayqueue.storage.checkpoint import (
+    UNKNOWN_OFFSET,
+    Checkpoint,
+    create_marker,
+    named_offsets,
+    offset_path,
+    read_checkpoint,
+    remove_snapshots_above,
+    write_checkpoint,
+)
+from rayqueue.storage.files import TEMPORARY_SUFFIX, FileSystem
+from rayqueue.storage.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
 
-_log = logging.getLogger(__name__)
+DROPPED_SUFFIX = ".dropped-"
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
-class _Found:
-    """The sound part of a segment: `entries` (ENTRY[n]) and `size` bytes of data."""
+class RecoveredLog:
+    """The result of recovery.
 
-    entries: Entries
-    size: int
-    reason: str = ""  # why it does not go on
-
-
-class Recovery:
-    """One pass over a log's directory.
-
-    Args:
-        recovery_point: where there is no checkpoint.
-        has_begun: as its `BegunMark` says. was_recovered: see `Log.open`.
+    Attributes:
+        checkpoint: The state of the log, or None if the log has no files.
+        segments: The segments in offset order. Each has at least one batch and starts where the previous one ends.
+        appendable: Whether the last segment can be appended to.
+        leader_epochs: All (epoch, first offset) pairs, including those above the recovery point.
     """
 
-    def __init__(
-        self,
-        files: FileSystem,
-        directory: str,
-        schema: pa.Schema,
-        recovery_point: int = 0,
-        has_begun: bool = False,
-        was_recovered: bool = False,
-    ) -> None:
-        self._files = files
-        self._directory = directory
-        # Of a segment whose batches are not sparse, and of one whose are.
-        self._schema, self._sparse = serialize_schema(schema), serialize_schema(sparse_schema(schema))
-        self._result = Recovered(recovery_point=recovery_point)
-        self._has_begun, self._was_recovered = has_begun, was_recovered
-        self._checkpoint: Checkpoint | None = None
-        self._rewritten = False
-
-    def run(self) -> Recovered:
-        """Recovers the log.
-
-        Raises:
-            OSError: the directory cannot be read or repaired.
-        """
-        names = self._files.list_directory(self._directory)
-        result = self._result
-        if names is None:
-            if not self._has_begun:
-                return result
-            self._files.make_directory(self._directory)
-            names = []
-        checkpoint = self._checkpoint = checkpoints.read(self._files, self._directory)
-        if checkpoint is not None:
-            result.log_start_offset = checkpoint.log_start_offset
-            result.recovery_point = checkpoint.recovery_point
-            result.generation = checkpoint.generation
-            result.damaged_from, result.damaged_below = checkpoint.damaged_from, checkpoint.damaged_below
-            if checkpoint.hole is not None:
-                result.note_hole(*checkpoint.hole)
-        bases = self._tidy(names)
-        # A log that begins has a checkpoint and a segment. The checkpoint of one that was emptied since says so.
-        is_whole = checkpoints.NAME in names and (bases or result.log_start_offset or result.generation)
-        if self._has_begun and not is_whole:
-            result.is_short = self._rewritten = True
-            result.repairs.append(f"{self._directory} has lost files")
-        if bases:
-            if max(result.log_start_offset, deletion_marks.highest(names)) < min(bases[0], result.recovery_point):
-                result.note_hole(result.log_start_offset, bases[0])
-            result.log_start_offset = max(result.log_start_offset, bases[0])
-        while bases:
-            base, *bases = bases
-            modified_ms = self._files.modified_ms(segment_path(self._directory, base, DATA_SUFFIX))  # before repairs
-            segment, whole = self._segment(base, bases)
-            segment.created_ms = modified_ms if segment.extent.entries else NO_TIMESTAMP
-            result.segments.append(segment)
-            bases = self._replaced(bases, segment.next_offset)
-            if not whole:
-                self._drop(bases, segment.next_offset)
-                break
-            if bases and segment.next_offset < bases[0]:
-                result.note_gap(base, bases[0])
-        self._finish()
-        return result
-
-    def _tidy(self, names: list[str]) -> list[int]:
-        """Removes leftovers of interrupted work; the base offsets of the segments that remain."""
-        bases = segment_bases(names)
-        start = self._result.log_start_offset
-        # A segment is gone when the next one begins at or below the log start.
-        keep = [base for i, base in enumerate(bases) if i + 1 == len(bases) or bases[i + 1] > start]
-        for base in set(bases).difference(keep):
-            self._files.remove(segment_path(self._directory, base, DATA_SUFFIX))
-        stems = {f"{base:020d}" for base in keep}
-        for name in names:
-            stray = name.endswith(INDEX_SUFFIX) and name[: -len(INDEX_SUFFIX)] not in stems
-            if stray or name.endswith(TEMPORARY) or 0 <= deletion_marks.highest([name]) <= start:
-                self._files.remove(os.path.join(self._directory, name))
-        return keep
-
-    def _replaced(self, bases: list[int], end: int) -> list[int]:
-        """Removes segments that begin before `end`, the end of the segment before them: compaction has replaced them by
-        that one, and was interrupted before it had removed all of them. Returns the others."""
-        for base in [base for base in reversed(bases) if base < end]:
-            self._files.remove(segment_path(self._directory, base, DATA_SUFFIX))
-            self._files.remove(segment_path(self._directory, base, INDEX_SUFFIX))
-            self._rewritten = True
-        return [base for base in bases if base >= end]
-
-    def _segment(self, base: int, others: list[int]) -> tuple[Segment, bool]:
-        """Recovers one segment. Returns it, and whether the log goes on after it with one of the `others`."""
-        following = others[0] if others else None
-        data_size = self._files.size(segment_path(self._directory, base, DATA_SUFFIX)) or 0
-        index_size = self._files.size(segment_path(self._directory, base, INDEX_SUFFIX)) or 0
-        if following is not None and following <= self._result.recovery_point:
-            found = self._edges(base, index_size, data_size)
-            if found is not None:
-                if found.reason:
-                    self._result.note_gap(base, following)
-                elif data_size < found.size + len(END_OF_STREAM):
-                    self._cut(segment_path(self._directory, base, DATA_SUFFIX), found.size, closed=True)
-                return self._made(base, found.entries, found.size, True, index_size // ENTRY_SIZE), True
-        stored = self._stored_entries(base)
-        data = self._files.map(segment_path(self._directory, base, DATA_SUFFIX), data_size) if data_size else None
-        found = self._scan(base, stored, data)
-        if following is not None and following <= self._result.recovery_point:
-            # Once durable: keep the file as it is; reading what is missing from it is an error.
-            self._store_index(base, stored, found)
-            return self._made(base, found.entries, found.size, True), True
-        end = int(found.entries[-1]["last_offset"]) + 1 if len(found.entries) else base
-        following = next((other for other in others if other >= end), None)
-        whole = following is None or end == following
-        if self._was_recovered and (len(stored) > len(found.entries) or not whole):
-            self._note_loss()
-        # The data first: interrupted in between, the next recovery still sees that indexed batches are gone.
-        closed = following is not None and whole
-        self._store_data(base, found, data_size, len(stored), closed)
-        self._store_index(base, stored, found)
-        return self._made(base, found.entries, found.size, closed), whole
-
-    def _note_loss(self) -> None:
-        """Records are missing that had been written: an index knows them, or a segment follows them. Noted before those
-        are cut, too, for this process may end before it has told anybody."""
-        self._result.is_short = True
-        known = self._checkpoint or Checkpoint(self._result.log_start_offset, 0, self._result.generation, [])
-        self._write_checkpoint(msgspec.structs.replace(known, is_short=True))
-
-    def _made(self, base: int, entries: Entries, size: int, closed: bool, count: int | None = None) -> Segment:
-        next_offset = int(entries[-1]["last_offset"]) + 1 if len(entries) else base
-        extent = Extent(len(entries) if count is None else count, size)
-        segment = Segment(self._files, self._directory, base, next_offset, extent)
-        segment.closed = closed
-        segment.unsynced = segment.unsynced_index = next_offset > self._result.recovery_point
-        return segment
-
-    def _edges(self, base: int, index_size: int, data_size: int) -> _Found | None:
-        """The first and last entry of a closed, durable segment's index, where they fit each other and the name."""
-        count, rest = divmod(index_size, ENTRY_SIZE)
-        if rest or not count:
-            return None
-        path = segment_path(self._directory, base, INDEX_SUFFIX)
-        raw = self._files.read(path, 0, ENTRY_SIZE) + self._files.read(path, index_size - ENTRY_SIZE, ENTRY_SIZE)
-        entries = np.frombuffer(raw, ENTRY)
-        if sound_entries(entries) < 2 or entries["base_offset"][0] != base:
-            return None
-        end = int(entries["position"][1]) + int(entries["length"][1])
-        if end + len(END_OF_STREAM) < data_size:
-            return None  # there is more data than this index knows of
-        if end > data_size:
-            _log.warning("%s%s is cut short: reading its last records fails", path[: -len(INDEX_SUFFIX)], DATA_SUFFIX)
-        return _Found(entries, min(end, data_size), "cut short" if end > data_size else "")
-
-    def _stored_entries(self, base: int) -> Entries:
-        """The entries on disk up to the first that does not hold together with those before it, ENTRY[n]."""
-        path = segment_path(self._directory, base, INDEX_SUFFIX)
-        if self._files.size(path) is None:
-            return np.empty(0, ENTRY)
-        raw = self._files.read(path)
-        entries = np.frombuffer(raw[: len(raw) // ENTRY_SIZE * ENTRY_SIZE], ENTRY)
-        entries = entries[: sound_entries(entries)]
-        if not len(entries) or entries["base_offset"][0] != base:
-            return entries[:0]
-        lengths = entries["length"].astype(np.int64)
-        follows = (entries["base_offset"][1:] == entries["last_offset"][:-1] + 1) & (
-            entries["position"][1:] == entries["position"][:-1] + lengths[:-1]
-        )
-        return entries[: 1 + int(np.argmin(follows))] if not follows.all() else entries
-
-    def found(self, base: int, data: pa.Buffer) -> _Found:
-        """What the data file of a segment holds, read without its index."""
-        return self._scan(base, np.empty(0, ENTRY), data)
-
-    def _scan(self, base: int, stored: Entries, data: pa.Buffer | None) -> _Found:
-        """The sound part of a segment: stored entries below the recovery point as they are, the rest from the data."""
-        if data is None:
-            return _Found(np.empty(0, ENTRY), 0, "the data file is empty")
-        point = self._result.recovery_point
-        ends = stored["position"] + stored["length"].astype(np.int64)
-        trusted = int(np.count_nonzero((stored["last_offset"] < point) & (ends <= data.size)))
-        try:
-            position = int(ends[trusted - 1]) if trusted else scan.schema_end(data, self._schema, self._sparse)
-        except scan.Torn as torn:
-            return self._without_schema(stored, data, torn)
-        offset = int(stored["last_offset"][trusted - 1]) + 1 if trusted else base
-        return self._scan_from(stored[:trusted], data, position, offset)
-
-    def _without_schema(self, stored: Entries, data: pa.Buffer, torn: scan.Torn) -> _Found:
-        """A damaged schema message does not cost the batches behind it: it is written again."""
-        for schema in (self._schema, self._sparse):
-            try:
-                first = scan.scan_batch(data, len(schema))
-            except scan.Torn:
-                continue
-            path = segment_path(self._directory, first.header.base_offset, DATA_SUFFIX)
-            self._files.overwrite(path, 0, schema)
-            self._result.repairs.append(f"wrote the schema of {path} again: {torn}")
-            return self._scan_from(stored[:0], data, len(schema), first.header.base_offset)
-        return _Found(np.empty(0, ENTRY), 0, str(torn))
-
-    def _scan_from(self, kept: Entries, data: pa.Buffer, position: int, offset: int) -> _Found:
-        packed: list[bytes] = []
-        reason = ""
-        try:
-            for batch in scan.scan(data, position):
-                header = batch.header
-                if header.base_offset != offset or header.last_offset < offset:
-                    reason = f"offset {header.base_offset} stands where {offset} should be"
-                elif not batch.sound and header.last_offset >= self._result.recovery_point:
-                    reason = f"the batch at offset {offset} does not match its CRC32C"
-                if reason:
-                    break
-                packed.append(pack_entry(header, batch.position, batch.length, batch.header_length))
-                position += batch.length
-                offset = header.last_offset + 1
-        except scan.Torn as torn:
-            reason = str(torn)
-        scanned = np.frombuffer(b"".join(packed), ENTRY)
-        return _Found(np.concatenate([kept, scanned]) if packed else kept, position, reason)
-
-    def _store_index(self, base: int, stored: Entries, found: _Found) -> None:
-        """Brings the index file to what was found: by appending what is missing where that is all, else anew."""
-        path = segment_path(self._directory, base, INDEX_SUFFIX)
-        wanted = found.entries.tobytes()
-        if self._files.size(path) == len(wanted) and stored.tobytes() == wanted:
-            return
-        self._result.repairs.append(f"made the index {path} again")
-        present = self._files.size(path) or 0
-        kept = stored.tobytes()
-        if present - present % ENTRY_SIZE == len(kept) and wanted.startswith(kept):
-            file = self._files.open_append(path)
-            self._files.truncate(file, len(kept))
-            self._files.append(file, [wanted[len(kept) :]], len(wanted) - len(kept))
-            self._files.sync(file)
-        else:
-            replace_file(self._files, path, wanted)
-            self._rewritten = True
-
-    def _store_data(self, base: int, found: _Found, data_size: int, stored: int, closed: bool) -> None:
-        """Cuts off what is not sound, and ends the stream of a segment that is closed."""
-        path = segment_path(self._directory, base, DATA_SUFFIX)
-        if found.size == 0:
-            # Not even a schema: the crash came while the segment was made.
-            replace_file(self._files, path, self._schema)
-            found.size = len(self._schema)
-            return
-        if closed and data_size == found.size + len(END_OF_STREAM):
-            return
-        if data_size == found.size and not closed:
-            return
-        if found.reason:
-            lost = data_size - found.size
-            self._result.repairs.append(f"cut {lost} bytes off {path} at byte {found.size}: {found.reason}")
-            _log.warning("recovery cut %d bytes off %s at byte %d: %s", lost, path, found.size, found.reason)
-        if stored > len(found.entries):
-            replace_file(self._files, path, self._files.map(path, found.size))
-            self._rewritten = True
-        self._cut(path, found.size, closed)
-
-    def _cut(self, path: str, size: int, closed: bool) -> None:
-        """Shortens a data file in place, and ends its stream if the segment is closed."""
-        file = self._files.open_append(path)
-        self._files.truncate(file, size)
-        if closed:
-            self._files.append(file, [END_OF_STREAM], len(END_OF_STREAM))
-        self._files.sync(file)
-
-    def _drop(self, bases: list[int], end: int) -> None:
-        """Removes the segments after a cut, last one first, so that a crash here leaves no hole."""
-        for base in reversed(bases):
-            self._files.remove(segment_path(self._directory, base, DATA_SUFFIX))
-            self._files.remove(segment_path(self._directory, base, INDEX_SUFFIX))
-            self._rewritten = True
-        if bases:
-            self._result.repairs.append(f"removed {len(bases)} segments after the cut at offset {end}")
-            _log.warning("recovery removed %d segments of %s after offset %d", len(bases), self._directory, end)
-
-    def _finish(self) -> None:
-        """Settles start, end and epochs, and makes repairs durable."""
-        result, checkpoint = self._result, self._checkpoint
-        end = result.segments[-1].next_offset if result.segments else result.log_start_offset
-        if end < result.log_start_offset:
-            # The checkpoint outlived data that was deleted anyway.
-            for segment in result.segments:
-                segment.remove_files()
-            result.segments.clear()
-            end = result.log_start_offset
-        result.log_end_offset = end
-        snapshots.remove_above(self._files, self._directory, end)
-        result.recovery_point = min(result.recovery_point, end)
-        result.committed = -1 if checkpoint is None else min(checkpoint.committed, end)
-        result.compacted = 0 if checkpoint is None else min(checkpoint.compacted, end)
-        active = result.segments[-1] if result.segments else None
-        if active and checkpoint is not None and active.base_offset <= checkpoint.recovery_point:
-            noted = checkpoint.segment_created_ms
-            active.created_ms = active.created_ms if noted == NO_TIMESTAMP else noted
-        known = checkpoint.leader_epochs if checkpoint is not None else []
-        result.leader_epochs = epochs_of(result.segments, known, result.recovery_point)
-        if self._rewritten:
-            result.generation += 1
-        if checkpoint is not None:
-            result.is_short |= checkpoint.is_short or checkpoint.recovery_point > end
-        if result.repairs or self._rewritten or result.is_short:
-            self._files.sync_directory(self._directory)
-            self._write_checkpoint(
-                Checkpoint(
-                    log_start_offset=result.log_start_offset,
-                    recovery_point=result.recovery_point,
-                    generation=result.generation,
-                    leader_epochs=[epoch for epoch in result.leader_epochs if epoch[1] < result.recovery_point],
-                    segment_created_ms=result.segments[-1].created_ms if result.segments else NO_TIMESTAMP,
-                    committed=result.committed,
-                    compacted=result.compacted,
-                    is_short=result.is_short,
-                    hole=result.hole,
-                    damaged_from=result.damaged_from,
-                    damaged_below=result.damaged_below,
-                )
-            )
-
-    def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """A full disk is no reason not to open: the old checkpoint still holds."""
-        try:
-            checkpoints.write(self._files, self._directory, checkpoint)
-        except OSError as error:
-            if error.errno not in PASSING:
-                raise
-            _log.warning("no room for a checkpoint in %s", self._directory)
+    checkpoint: Checkpoint | None
+    segments: list[Segment]
+    appendable: bool
+    leader_epochs: list[tuple[int, int]]
 
 
-def rebuild_index(files: FileSystem, segment: Segment, schema: pa.Schema) -> None:
-    """Makes the index of a closed segment again from its data file, as far as that goes.
+@dataclass
+class _ScannedSegment:
+    """The valid prefix of a segment.
+
+    Attributes:
+        segment: A segment that describes the prefix. Its buffered index entries are missing from the index file.
+        file_size: The size of the data file.
+        index_changed: Whether the index file contains anything after the entries that `segment` counts as written.
+        problem: The reason why the prefix ends before the stream does, or None.
+        lost_writes: Whether batches are missing that had been written completely.
+    """
+
+    segment: Segment
+    file_size: int
+    index_changed: bool
+    problem: str | None
+    lost_writes: bool
+
+
+def recover(files: FileSystem, directory: str, schema: pa.Schema, marker: str, unclean: bool) -> RecoveredLog:
+    """Recovers the log in a directory. `Log.open` describes the arguments.
 
     Raises:
-        OSError: the files cannot be read or written.
+        CorruptLog: Files are corrupt or missing. Nothing was changed.
+        UnsupportedVersion: A file has an unknown version. Nothing was changed.
+        OSError: A file cannot be read or written. Recovery can be repeated.
     """
-    size = min(segment.extent.size, files.size(segment.path(DATA_SUFFIX)) or 0)  # beyond its end lies a SIGBUS
-    recovery = Recovery(files, os.path.dirname(segment.path(DATA_SUFFIX)), schema, recovery_point=segment.next_offset)
-    found = recovery.found(segment.base_offset, files.map(segment.path(DATA_SUFFIX), size))
-    replace_file(files, segment.path(INDEX_SUFFIX), found.entries.tobytes())
-    segment.release()
-    last = int(found.entries[-1]["last_offset"]) + 1 if len(found.entries) else segment.base_offset
-    segment.publish(Extent(len(found.entries), size), last, NO_TIMESTAMP)
+    return _Recovery(files, directory, schema, marker, unclean).run()
+
+
+class _Recovery:
+    def __init__(self, files: FileSystem, directory: str, schema: pa.Schema, marker: str, unclean: bool) -> None:
+        self._files = files
+        self._directory = directory
+        self._schema = schema
+        self._marker = marker
+        self._unclean = unclean
+        self._stored = self._read_checkpoint()
+        self._checkpoint = self._stored or Checkpoint()
+        self._leader_epochs = list(self._checkpoint.leader_epochs)
+        self._kept: list[_ScannedSegment] = []
+        self._obsolete: list[int] = []  # Segments that an interrupted deletion or compaction left behind.
+        self._dropped: list[int] = []  # Segments after the end of the log.
+        self._problem: str | None = None
+
+    def _corrupt(self, problem: str) -> CorruptLog:
+        return CorruptLog(
+            f"The log in {self._directory} is corrupt: {problem}. If no other replica has its records, stop the broker "
+            "and run 'rayqueue log salvage'."
+        )
+
+    def _read_checkpoint(self) -> Checkpoint | None:
+        # An empty marker only shows that a checkpoint was written. A marker with content shows that it was durable.
+        marker_size = self._files.size(self._marker)
+        required = marker_size is not None and (marker_size > 0 or not self._unclean)
+        try:
+            checkpoint = read_checkpoint(self._files, self._directory)
+        except CorruptLog as error:
+            if required:
+                raise self._corrupt("the checkpoint does not match its CRC32C") from error
+            return None
+        if checkpoint is None and required:
+            missing = "directory" if self._files.list_directory(self._directory) is None else "checkpoint"
+            raise self._corrupt(f"the {missing} is missing")
+        return checkpoint
+
+    def run(self) -> RecoveredLog:
+        names = self._files.list_directory(self._directory)
+        if names is None:
+            self._files.remove(self._marker)
+            return RecoveredLog(None, [], False, [])
+        end = self._scan(names)
+        return self._repair(names, end)
+
+    # The first phase only reads.
+
+    def _scan(self, names: list[str]) -> int:
+        """Classifies the segments and returns the end offset of the log."""
+        checkpoint = self._checkpoint
+        start = checkpoint.log_start_offset
+        bases = named_offsets(names, DATA_SUFFIX)
+        while len(bases) > 1 and bases[1] <= start:
+            self._obsolete.append(bases.pop(0))
+        end = min(bases[0], start) if bases else start
+        lost_writes = False
+        for base in bases:
+            if base < end and self._kept[-1].segment.sparse:
+                self._obsolete.append(base)  # The previous segment is the compacted replacement of this one.
+            elif base != end or self._problem is not None:
+                self._problem = self._problem or f"the segment that starts at offset {end} is missing"
+                self._dropped.append(base)
+                lost_writes = True
+            else:
+                scanned = self._scan_segment(base)
+                end, self._problem, lost_writes = scanned.segment.next_offset, scanned.problem, scanned.lost_writes
+                if end > base:
+                    self._kept.append(scanned)
+                else:
+                    (self._dropped if scanned.problem else self._obsolete).append(base)
+        if end <= start:
+            self._obsolete += [scanned.segment.base_offset for scanned in self._kept]
+            self._kept, end = [], start
+        for base in set(named_offsets(names, INDEX_SUFFIX)).difference(bases):
+            if base >= end and self._files.size(offset_path(self._directory, base, INDEX_SUFFIX)):
+                self._problem = self._problem or f"the segment that starts at offset {base} is missing"
+                lost_writes = True
+        written = checkpoint.recovery_point if self._unclean else max(checkpoint.recovery_point, checkpoint.end_offset)
+        if end < written or (lost_writes and not self._unclean):
+            raise self._corrupt(self._problem or f"offsets {end} to {written - 1} are missing")
+        return end
+
+    def _scan_segment(self, base: int) -> _ScannedSegment:
+        segment = Segment(self._files, self._directory, base)
+        file_size = self._files.size(segment.data_path) or 0
+        index_size = self._files.size(segment.index_path) or 0
+        scanner = segment.scanner(file_size)
+        trusted, last, unverified = self._read_index(segment, index_size, file_size)
+        entries: list[bytes] = []
+        problem = None
+        try:
+            if last is None:
+                segment.size, segment.sparse = self._read_schema(scanner)
+            else:
+                self._check_version(scanner, int(last["position"]))
+                segment.size = int(last["position"]) + int(last["length"])
+                segment.next_offset = int(last["last_offset"]) + 1
+                segment.sparse = int(last["attributes"]) & SPARSE_BATCH
+            for scanned in scanner.valid_batches(segment.size, segment.next_offset):
+                header = scanned.batch.header
+                entries.append(scanned.entry())
+                segment.size, segment.next_offset = scanned.end, header.last_offset + 1
+                if not self._leader_epochs or header.leader_epoch > self._leader_epochs[-1][0]:
+                    self._leader_epochs.append((header.leader_epoch, header.base_offset))
+            lost_writes = False
+        except InvalidMessage as error:
+            problem = f"{error} at byte {segment.size} of {os.path.basename(segment.data_path)}"
+            # A corrupt length also looks like an incomplete message, but other batches can follow it.
+            lost_writes = not error.incomplete or scanner.find_batch(segment.size + ipc.PREFIX_SIZE) < file_size
+        if count_valid_entries(unverified[len(entries) * ENTRY_SIZE :]):
+            problem = problem or f"{os.path.basename(segment.data_path)} is shorter than its index"
+            lost_writes = True
+        rebuilt = b"".join(entries)
+        if unverified.startswith(rebuilt):
+            segment.index = (trusted + len(entries), b"")
+        else:
+            segment.index = (trusted, rebuilt)
+        return _ScannedSegment(segment, file_size, index_size != segment.index[0] * ENTRY_SIZE, problem, lost_writes)
+
+    def _read_index(self, segment: Segment, index_size: int, file_size: int) -> tuple[int, np.void | None, bytes]:
+        """Returns the number of index entries that need no verification, the last of them, and the rest of the file.
+
+        If the whole segment is below the recovery point, only its last entry is read. A reader that later finds a
+        corrupt entry rebuilds the index.
+        """
+        checkpoint = self._checkpoint
+        recovery_point = 0 if checkpoint.corrupt_offset == UNKNOWN_OFFSET else checkpoint.recovery_point
+
+        def trusted_prefix(data: bytes) -> Entries:
+            entries = unpack_entries(data[: count_valid_entries(data) * ENTRY_SIZE])
+            ends = entries["position"] + entries["length"]
+            return entries[: np.count_nonzero((entries["last_offset"] < recovery_point) & (ends <= file_size))]
+
+        count = index_size // ENTRY_SIZE
+        if not count:
+            return 0, None, b""
+        last = trusted_prefix(self._files.read(segment.index_path, (count - 1) * ENTRY_SIZE, ENTRY_SIZE))
+        if len(last):
+            return count, last[0], b""
+        data = self._files.read(segment.index_path)
+        trusted = trusted_prefix(data)
+        return len(trusted), trusted[-1] if len(trusted) else None, data[trusted.nbytes :]
+
+    def _read_schema(self, scanner: SegmentScanner) -> tuple[int, int]:
+        """Returns the position of the first batch and the value of `Segment.sparse`."""
+        schema, position = scanner.schema()
+        if schema.equals(self._schema):
+            return position, 0
+        if schema.equals(sparse_schema(self._schema)):
+            return position, SPARSE_BATCH
+        raise InvalidMessage("the schema is not the topic's schema")
+
+    @staticmethod
+    def _check_version(scanner: SegmentScanner, position: int) -> None:
+        """Raises UnsupportedVersion for a trusted batch of another version. Corruption is left to its readers."""
+        if scanner.read(position + ipc.VALUE_AT, len(ipc.VERSION_DIGITS)) != ipc.VERSION_DIGITS:
+            with contextlib.suppress(InvalidMessage):
+                scanner.batch_at(position)
+
+    # The second phase writes. A crash can interrupt it at any point.
+
+    def _repair(self, names: list[str], end: int) -> RecoveredLog:
+        files, directory, old = self._files, self._directory, self._checkpoint
+        segments = [scanned.segment for scanned in self._kept]
+        # The previous process may have been killed between a rename and its fsync. Nothing may depend on that rename
+        # until it is durable.
+        files.sync_directory(directory)
+        for name in names:
+            if name.endswith(TEMPORARY_SUFFIX):
+                files.remove(os.path.join(directory, name))
+        for base in set(named_offsets(names, INDEX_SUFFIX)).difference(segment.base_offset for segment in segments):
+            files.remove(offset_path(directory, base, INDEX_SUFFIX))
+        for base in self._obsolete:
+            files.remove(offset_path(directory, base, DATA_SUFFIX))
+        for base in reversed(self._dropped):
+            saved = offset_path(directory, base, f"{DROPPED_SUFFIX}{old.generation}")
+            files.replace(offset_path(directory, base, DATA_SUFFIX), saved)
+        remove_snapshots_above(files, directory, end)
+        if sorted(files.list_directory(directory) or []) != sorted(names):
+            files.sync_directory(directory)
+        if self._problem is not None:
+            logger.warning("Truncated the log in %s to offset %d because %s.", directory, end, self._problem)
+        for scanned in self._kept:
+            self._repair_segment(scanned)
+        if segments and segments[-1].base_offset < old.end_offset and old.segment_created_ms != NO_TIMESTAMP:
+            segments[-1].created_ms = old.segment_created_ms
+
+        checkpoint = msgspec.structs.replace(
+            old,
+            end_offset=min(old.end_offset, end),
+            generation=old.generation + (self._problem is not None),
+            high_watermark=min(old.high_watermark, end),
+            compacted_offset=min(old.compacted_offset, old.recovery_point),
+            # The log has passed a full verification, but the page cache may hold data that never reached the disk.
+            # The log therefore remains suspect for as long as it has the records that it has now.
+            corrupt_offset=max(0, end - 1) if old.corrupt_offset == UNKNOWN_OFFSET else old.corrupt_offset,
+        )
+        if checkpoint != self._stored:
+            write_checkpoint(files, directory, checkpoint)
+        if files.size(self._marker) is None:
+            create_marker(files, self._marker)
+        appendable = bool(segments) and self._kept[-1].file_size == segments[-1].size
+        return RecoveredLog(checkpoint, segments, appendable, [pair for pair in self._leader_epochs if pair[1] < end])
+
+    def _repair_segment(self, scanned: _ScannedSegment) -> None:
+        segment = scanned.segment
+        segment.created_ms = self._files.modified_ms(segment.data_path)
+        if segment.next_offset <= self._checkpoint.recovery_point:
+            segment.synced_size, segment.checkpointed = segment.size, True
+        # Repeat the truncation of the last segment even if the marker is already there, because the previous process
+        # may have been killed before the marker was durable.
+        is_last = scanned is self._kept[-1]
+        if scanned.problem is not None or (is_last and scanned.file_size > segment.size + len(ipc.END_OF_STREAM)):
+            segment.truncate(segment.batch_count, segment.size, segment.next_offset)
+        elif scanned.index_changed:
+            self._files.truncate(self._files.open_append(segment.index_path), segment.index[0] * ENTRY_SIZE)
+            segment.sync_index()
+        segment.write_index()
+        segment.drop_files()

@@ -1,329 +1,581 @@
-"""One segment of a log: a data file and its index, and how batches get into them.
+"""One segment of a log: a data file and its index. `log` describes their format.
 
-::
-
-    <partition directory>/
-      00000000000000000000.arrow      closed segment: offsets 0 to 4180
-      00000000000000000000.index
-      00000000000000004181.arrow      active segment
-      00000000000000004181.index
-      00000000000000004181.snapshot   producer state up to offset 4181 (checkpoint.py, snapshots.py)
-      checkpoint                      log start, recovery point, generation, leader epochs
-
-    .arrow: a plain Arrow IPC stream                 .index: one ENTRY of 80 bytes a batch
-    +--------------------------------------+         +-------------------------------------------+
-    | schema message                       |         | base, last offset | position | timestamps |
-    +--------------------------------------+ <-------| producer | length | header length | count |
-    | batch: prefix, metadata | body       |         | crc | epoch | sequence | ... | entry crc  |
-    +--------------------------------------+         +-------------------------------------------+
-    | batch                                | <-------| ...                                       |
-    +--------------------------------------+         +-------------------------------------------+
-    | end of stream (8 bytes): closed only |
-    +--------------------------------------+
-
-    metadata of a batch: rayqueue.protocol.ipc
-
-A segment is named by the first offset it may hold. Data is written before its index entry; both are only ever appended
-to. What failed to be written is cut off again before anybody can have read it.
+`Segment` appends batches and finds them through the index. `SegmentScanner` reads a data file without the index.
 """
 
 from __future__ import annotations
 
-import contextlib
-from bisect import bisect_right
-from collections.abc import Sequence
+import struct
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
-import numpy as np
+import google_crc32c
+import msgspec
+import pyarrow as pa
 
-from rayqueue.protocol.batch_header import DELETE_HORIZON, NO_TIMESTAMP, SPARSE_BATCH
-from rayqueue.protocol.index_entries import ENTRY_SIZE, Entries, is_sound
-from rayqueue.protocol.ipc import END_OF_STREAM
-from rayqueue.storage.files import AppendFile, FileSystem, Piece
-from rayqueue.storage.reader import DATA_SUFFIX, INDEX_SUFFIX, Extent, SegmentView, segment_path
+from rayqueue.errors import CorruptRecord
+from rayqueue.protocol import ipc
+from rayqueue.protocol.batch_header import (
+    COMPRESSION_MASK,
+    DELETE_HORIZON,
+    ENTRY_FIELDS,
+    ENTRY_SIZE,
+    NO_TIMESTAMP,
+    VALID_ENTRY_CRC,
+    count_valid_entries,
+    entry_is_valid,
+    pack_entry,
+)
+from rayqueue.protocol.batches import Entries, message_size, sparse_schema, unpack_entries
+from rayqueue.protocol.ipc import LogBatch
+from rayqueue.protocol.schemas import serialize_schema
+from rayqueue.storage.checkpoint import offset_path
+from rayqueue.storage.files import TEMPORARY_SUFFIX, AppendFile, FileSystem, Piece, sync_file
 
-NO_HORIZON = 1 << 62
+DATA_SUFFIX = ".arrow"
+INDEX_SUFFIX = ".index"
+NEVER_MS = 1 << 62
 
-# Large writes are cheaper into reserved room. A segment reserves a quarter of its size ahead, up to RESERVE_MAX.
-RESERVE_ABOVE = 128 * 1024
-RESERVE_MAX = 16 << 20
+# Large writes are faster into preallocated space. A segment preallocates a quarter of its size, up to a limit.
+_RESERVE_MIN_WRITE = 128 * 1024
+_RESERVE_MAX = 16 << 20
+_SEARCH_BLOCK_ENTRIES = 128
+_BLOCK_ENTRIES = 65_536
+_IO_BYTES = 1 << 20
+_MAX_METADATA_BYTES = 64 << 20
+_INT64 = struct.Struct("<q")
 
 
-class CutBackFailed(Exception):
-    """What a failed write left behind could not be removed: the files may hold bytes nobody acked."""
+class LogSlice(msgspec.Struct, gc=False):
+    """Consecutive whole batches of one segment.
+
+    Attributes:
+        entries: Their index entries. There is at least one.
+        data: Their messages.
+        base_offset: The first offset of the first batch. It can be below the requested offset.
+        next_offset: The offset after the last batch.
+        decompressed_size: The sum of their `ipc.decompressed_size`.
+    """
+
+    entries: bytes
+    data: ipc.Bytes
+    base_offset: int
+    next_offset: int
+    decompressed_size: int
+
+
+class Marks(NamedTuple):
+    """Points at which a range of offsets can be split, including its start and its end.
+
+    Attributes:
+        offsets: The offset of each point, ascending. All except the first and the last are the start of a batch.
+        records: The number of records between the start of the range and each point.
+        sizes: The number of stored bytes between the start of the range and each point.
+    """
+
+    offsets: list[int]
+    records: list[int]
+    sizes: list[int]
+
+
+class Timestamps(NamedTuple):
+    """The times that retention and compaction need to know about a segment, in milliseconds since the epoch.
+
+    Attributes:
+        batch_count: The number of batches that these values cover.
+        first: The largest timestamp of the first batch.
+        largest: The largest timestamp of all batches.
+        delete_horizon: The earliest time at which a tombstone may be removed, or `NEVER_MS`.
+    """
+
+    batch_count: int = 0
+    first: int = NO_TIMESTAMP
+    largest: int = NO_TIMESTAMP
+    delete_horizon: int = NEVER_MS
+
+
+class CorruptIndex(Exception):
+    """A segment's index is missing or corrupt. The data file may be intact. This error does not leave the package."""
+
+    def __init__(self, segment: Segment) -> None:
+        super().__init__(f"{segment.index_path} is missing or corrupt.")
+        self.segment = segment
+
+
+def schema_message(schema: pa.Schema, sparse: int) -> bytes:
+    """Returns the message that starts a segment of a topic with the given log schema."""
+    return serialize_schema(sparse_schema(schema) if sparse else schema)
 
 
 class Segment:
-    """A segment. Written by one thread; `extent` and what hangs on it may be read by any.
+    """A segment. One thread at a time modifies it, and any thread can read it.
+
+    The writer assigns `index` before `size` and `next_offset`. A reader that has seen an offset therefore finds its
+    batch without a lock.
 
     Attributes:
-        base_offset: the first offset it may hold.
-        next_offset: the offset after its last record. Invariant: base_offset <= next_offset.
-        extent: index entries and data bytes that are published; the end-of-stream marker is not counted.
-        max_timestamp: largest of its batches, ms; None: not looked up yet.
-        created_ms: when its first batch was appended, ms; after a restart, where that was not noted, when its last was.
-            NO_TIMESTAMP: it has none.
-        closed: nothing more is appended to it.
-        unsynced, unsynced_index: written to since the last fsync of the data file, the index, began. Set after the
-            bytes are written and before they are published, cleared before an fsync begins: so when the flag is
-            not set, an fsync that began after the published bytes were written covers them.
-        removed: its files are unlinked, or about to be.
-        oldest: the largest timestamp of its first batch, ms; None: not looked up yet.
-        horizon: when its first tombstones may go, ms; NO_HORIZON: it has none that wait; None: not looked up yet.
+        base_offset: The first offset.
+        next_offset: The offset after the last batch.
+        size: The position after the last batch in the data file.
+        sparse: `SPARSE_BATCH` if the batches are sparse, otherwise 0.
+        created_ms: The time of the first append. After a restart it can be the time of the last append instead.
+        index: The number of entries in the index file, and the entries that have not been written yet.
+        synced_size: The value that `size` had before the last fsync of the data file.
+        checkpointed: Whether the file names and the index were durable at the last checkpoint, and have not changed.
+        timestamps: The result of the last call to `load_timestamps`.
     """
 
     __slots__ = (
-        "_data",
-        "_directory",
+        "_data_file",
         "_files",
-        "_index",
-        "_sparse",
-        "_view",
+        "_index_file",
+        "_next_read",
         "base_offset",
-        "closed",
+        "checkpointed",
         "created_ms",
-        "extent",
-        "horizon",
-        "max_timestamp",
+        "data_path",
+        "index",
+        "index_path",
         "next_offset",
-        "oldest",
-        "removed",
-        "unsynced",
-        "unsynced_index",
+        "size",
+        "sparse",
+        "synced_size",
+        "timestamps",
     )
 
-    def __init__(self, files: FileSystem, directory: str, base_offset: int, next_offset: int, extent: Extent) -> None:
+    def __init__(self, files: FileSystem, directory: str, base_offset: int, sparse: int = 0) -> None:
         self._files = files
-        self._directory = directory
-        self._data: AppendFile | None = None
-        self._index: AppendFile | None = None
-        self._view = SegmentView(files, directory, base_offset)
-        self.base_offset = base_offset
-        self.next_offset = next_offset
-        self.extent = extent
-        self.max_timestamp: int | None = None
+        self._data_file: AppendFile | None = None
+        self._index_file: AppendFile | None = None
+        self._next_read = (base_offset, 0)  # The offset and the index row at which a sequential reader continues.
+        self.data_path = offset_path(directory, base_offset, DATA_SUFFIX)
+        self.index_path = offset_path(directory, base_offset, INDEX_SUFFIX)
+        self.base_offset = self.next_offset = base_offset
+        self.size = self.synced_size = 0
+        self.sparse = sparse
         self.created_ms = NO_TIMESTAMP
-        self.closed = False
-        self.unsynced = False
-        self.unsynced_index = False
-        self.removed = False
-        self._sparse: int | None = None
-        self.oldest: int | None = None
-        self.horizon: int | None = None
-
-    @classmethod
-    def create(cls, files: FileSystem, directory: str, base_offset: int, schema: bytes) -> Segment:
-        """A new segment on disk, with the schema message and nothing else.
-
-        Raises:
-            OSError: it was not made; what there was of it is removed.
-        """
-        segment = cls(files, directory, base_offset, base_offset, Extent(0, len(schema)))
-        segment.unsynced = segment.unsynced_index = True
-        segment.max_timestamp = NO_TIMESTAMP
-        try:
-            files.remove(segment.path(INDEX_SUFFIX))
-            files.remove(segment.path(DATA_SUFFIX))
-            data, _ = segment._open(create=True)
-            files.append(data, [schema], len(schema))
-        except OSError:
-            segment.remove_files()
-            raise
-        return segment
-
-    def path(self, suffix: str) -> str:
-        return segment_path(self._directory, self.base_offset, suffix)
-
-    def _open(self, create: bool = False) -> tuple[AppendFile, AppendFile]:
-        # Only a new segment gets new files. One that is gone would stand there again empty, shorter than `extent`.
-        data, index = self._data, self._index
-        if data is None or index is None:
-            data = self._data = self._files.open_append(self.path(DATA_SUFFIX), create)
-            index = self._index = self._files.open_append(self.path(INDEX_SUFFIX), create)
-        return data, index
-
-    def write(self, pieces: Sequence[Piece], total: int, entries: bytes) -> None:
-        """Appends messages (`total` bytes in all) and their index entries. Not published: see `publish`.
-
-        Raises:
-            OSError: nothing was written (what was has been cut off again).
-            CutBackFailed: and it could not be cut off.
-        """
-        data, index = self._open()
-        end = self.extent.size + total
-        if total >= RESERVE_ABOVE and end > data.reserved:
-            self._files.reserve(data, end + min(end // 4, RESERVE_MAX))
-        try:
-            self._files.append(data, pieces, total)
-            self._files.append(index, [entries], len(entries))
-        except OSError:
-            self.cut_back()
-            raise
-        self.unsynced = self.unsynced_index = True
-
-    def cut_back(self) -> None:
-        """Removes what was written after the published extent.
-
-        Raises:
-            CutBackFailed: it could not be removed.
-        """
-        data, index = self._data, self._index
-        if data is None or index is None:
-            return  # there was no descriptor left to open them: nothing was written
-        try:
-            self._files.truncate(index, self.extent.entries * ENTRY_SIZE)
-            self._files.truncate(data, self.extent.size)
-        except OSError as error:
-            raise CutBackFailed(str(error)) from error
-        self.unsynced = self.unsynced_index = True
-
-    def publish(self, extent: Extent, next_offset: int, max_timestamp: int) -> None:
-        """Lets readers see what was written up to `extent`."""
-        if self.max_timestamp is not None and max_timestamp > self.max_timestamp:
-            self.max_timestamp = max_timestamp
-        self.extent = extent
-        self.next_offset = next_offset
-
-    def end_stream(self) -> None:
-        """Writes the end-of-stream marker: the segment is closed.
-
-        Raises:
-            OSError: it was not written.
-            CutBackFailed: it was partly written and could not be removed.
-        """
-        data, _ = self._open()
-        try:
-            self._files.append(data, [END_OF_STREAM], len(END_OF_STREAM))
-            self._files.give_back(data)  # room may be set aside, perhaps by a process before us
-        except OSError:
-            self.cut_back()
-            raise
-        self.unsynced = True
-
-    def sync(self, index: bool) -> None:
-        """Makes what is published durable, the index too if asked. Callable beside `write` (what is written meanwhile
-        may or may not be durable) and beside `remove_files` (then there is nothing left to be).
-
-        Raises:
-            OSError: it failed; nothing is known of what is durable any more.
-        """
-        if self.removed or not (self.unsynced or (index and self.unsynced_index)):
-            return
-        try:
-            data_file, index_file = self._open()
-        except FileNotFoundError:
-            if self.removed:
-                return
-            raise
-        if self.unsynced:
-            self.unsynced = False
-            self._files.sync(data_file)
-        if index and self.unsynced_index:
-            self.unsynced_index = False
-            self._files.sync(index_file)
-
-    def view(self) -> SegmentView:
-        """The segment's read side."""
-        return self._view
-
-    def entries(self) -> Entries:
-        """All published index entries, ENTRY[n]."""
-        return self.view().entries(self.extent.entries)
-
-    def largest_timestamp(self) -> int:
-        """The largest timestamp in the segment, ms; NO_TIMESTAMP when it is empty."""
-        if self.max_timestamp is None:
-            entries = self.entries()
-            if len(entries) and not is_sound(entries[int(np.argmax(entries["max_timestamp"]))].tobytes()):
-                # Retention would wait for a time that no record has.
-                entries = entries[[is_sound(entry.tobytes()) for entry in entries]]
-            self.max_timestamp = int(np.max(entries["max_timestamp"])) if len(entries) else NO_TIMESTAMP
-        return self.max_timestamp
+        self.index = (0, b"")
+        self.checkpointed = False
+        self.timestamps = Timestamps()
 
     @property
-    def sparse(self) -> int:
-        """SPARSE_BATCH where its batches are sparse, else 0. Meaningless while it has none."""
-        if self._sparse is None:
-            self._sparse = int(self.entries()["attributes"][0]) & SPARSE_BATCH if self.extent.entries else 0
-        return self._sparse
+    def batch_count(self) -> int:
+        written, buffered = self.index
+        return written + len(buffered) // ENTRY_SIZE
 
-    @sparse.setter
-    def sparse(self, value: int) -> None:
-        self._sparse = value
+    # Writing
 
-    def begin_anew(self, schema: bytes) -> None:
-        """Gives a segment without batches another schema.
+    def write(self, pieces: Sequence[Piece], end: int) -> None:
+        """Appends to the data file, which then ends at `end`. The caller publishes the batches or undoes the write."""
+        file = self._data_file
+        if file is None:
+            # A missing file must not be created again, because it would be shorter than `size`.
+            file = self._data_file = self._files.open_append(self.data_path, create=not self.size)
+        if end - self.size >= _RESERVE_MIN_WRITE and end > file.reserved:
+            self._files.reserve(file, end + min(end // 4, _RESERVE_MAX))
+        self._files.append(file, pieces, end - self.size)
+
+    def undo_write(self) -> None:
+        """Removes the bytes after `size`. No reader can have accessed them, because they were never published."""
+        if not self.size:
+            self.delete()
+        elif self._data_file is not None:
+            self._files.truncate(self._data_file, self.size)
+
+    def write_index(self) -> None:
+        """Writes the buffered index entries. After an error, they remain buffered."""
+        written, buffered = self.index
+        if not buffered:
+            return
+        file = self._index_file
+        if file is None:
+            file = self._files.open_append(self.index_path)
+            self._files.truncate(file, written * ENTRY_SIZE)  # This removes what a failed write left behind.
+        self._index_file = None
+        self._files.append(file, [buffered], len(buffered))
+        self._index_file = file
+        self.index = (written + len(buffered) // ENTRY_SIZE, b"")
+
+    def replace_index(self, entries: bytes) -> None:
+        """Replaces the index by rebuilt entries. They remain buffered until `write_index` succeeds."""
+        self.index = (0, entries)
+        self._index_file = None
+        self.checkpointed = False
+
+    def sync(self) -> None:
+        """Makes the published batches durable. Another thread may append in the meantime."""
+        size = self.size
+        if size != self.synced_size:
+            sync_file(self._files, self._data_file or self._files.open_append(self.data_path, create=False))
+            self.synced_size = size
+
+    def sync_index(self) -> None:
+        """Makes the index file durable, so that recovery does not have to rebuild it."""
+        sync_file(self._files, self._index_file or self._files.open_append(self.index_path))
+
+    def truncate(self, batch_count: int, size: int, next_offset: int) -> None:
+        """Durably ends the segment after its first `batch_count` batches. It cannot be appended to afterwards.
+
+        The data file is not shortened, because a consumer that has mapped it would get SIGBUS. An end-of-stream marker
+        replaces the start of the first removed batch instead. The index is truncated first, since recovery treats
+        an index entry without a batch as lost data.
+        """
+        written, buffered = self.index
+        kept = min(written, batch_count)
+        self.close_files()
+        data_file = self._files.open_append(self.data_path, create=False)
+        index_file = self._files.open_append(self.index_path)
+        self._files.truncate(index_file, kept * ENTRY_SIZE)
+        sync_file(self._files, index_file)
+        self._files.overwrite(self.data_path, size, ipc.END_OF_STREAM)
+        sync_file(self._files, data_file)
+        self.index = (kept, buffered[: (batch_count - kept) * ENTRY_SIZE])
+        self.size = self.synced_size = size
+        self.next_offset = next_offset
+        self.timestamps = Timestamps()
+        self._next_read = (self.base_offset, 0)
+
+    def close_files(self) -> None:
+        """Releases the file descriptors and the preallocated space. The next write opens the files again."""
+        file, self._data_file, self._index_file = self._data_file, None, None
+        if file is not None and file.reserved:
+            self._files.truncate(file, self.size)
+
+    def drop_files(self) -> None:
+        """Releases the file descriptors without any other I/O."""
+        self._data_file = self._index_file = None
+
+    def delete(self) -> None:
+        """Removes the files. The index goes first, since recovery treats an index without a data file as lost data."""
+        self.drop_files()
+        self._files.remove(self.index_path)
+        self._files.remove(self.data_path)
+
+    # Reading
+
+    def _read_index(self, first: int, count: int) -> bytes:
+        """Returns up to `count` index entries from row `first`, without checking their CRCs."""
+        written, buffered = self.index
+        data = b""
+        if first < written:
+            length = min(count, written - first) * ENTRY_SIZE
+            try:
+                data = self._files.read(self.index_path, first * ENTRY_SIZE, length)
+            except FileNotFoundError:
+                raise CorruptIndex(self) from None
+            if len(data) < length:
+                raise CorruptIndex(self)
+        return data + buffered[max(0, first - written) * ENTRY_SIZE : max(0, first + count - written) * ENTRY_SIZE]
+
+    def entries(self, first: int, count: int = 1) -> Entries:
+        """Returns up to `count` index entries from row `first`. There must be at least one.
 
         Raises:
-            CutBackFailed: nobody knows what stands in it now.
+            CorruptIndex: An entry is missing or corrupt.
         """
-        data, _ = self._open()
+        data = self._read_index(first, count)
+        if not data or count_valid_entries(data) * ENTRY_SIZE != len(data):
+            raise CorruptIndex(self)
+        return unpack_entries(data)
+
+    def entry_blocks(self, first: int = 0) -> Iterator[Entries]:
+        """Yields the index entries from row `first` to the current end, in blocks of bounded size."""
+        count = self.batch_count
+        for row in range(first, count, _BLOCK_ENTRIES):
+            yield self.entries(row, min(_BLOCK_ENTRIES, count - row))
+
+    def find_row(self, offset: int) -> int:
+        """Returns the index row of the batch that contains `offset`.
+
+        Raises:
+            CorruptIndex: The index has no valid entry for the offset.
+        """
+        # Every batch covers at least one offset, so the distance from the base offset bounds the row.
+        low, high = 0, min(self.batch_count, offset - self.base_offset + 1)
+        # The first probe is near the upper bound. That finds recent batches and single-record batches immediately.
+        middle = high - _SEARCH_BLOCK_ENTRIES
+        while high - low > _SEARCH_BLOCK_ENTRIES:
+            if self.entries(middle)["base_offset"][0] <= offset:
+                low = middle
+            else:
+                high = middle
+            middle = (low + high) // 2
+        block = self._read_index(low, high - low)
+        rows = range(0, len(block), ENTRY_SIZE)
+        row = bisect_left(rows, offset, key=lambda at: _INT64.unpack_from(block, at + 8)[0])
+        entry = block[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE]
+        if not entry_is_valid(entry) or _INT64.unpack_from(entry)[0] > offset:
+            raise CorruptIndex(self)
+        return low + row
+
+    def read(
+        self, offset: int, max_bytes: int, limit: int, read_data: Callable[[int, int], ipc.Bytes] | None = None
+    ) -> LogSlice | None:
+        """Returns whole batches, starting with the one that contains `offset`. It does not check their CRCs.
+
+        Args:
+            offset: An offset in this segment.
+            max_bytes: The maximum decompressed size. The first batch is returned even if it is larger.
+            limit: Only batches that end below this offset are returned.
+            read_data: Returns bytes of the data file by position and length. The default reads the file.
+
+        Returns:
+            The batches, or None if the first one does not end below the limit.
+
+        Raises:
+            CorruptIndex: The first batch has no valid index entry.
+            CorruptRecord: The data file ends before the first batch does.
+            OSError: A file cannot be read.
+        """
+        expected_offset, row = self._next_read
+        if offset != expected_offset:
+            row = self.find_row(offset)
+        raw, fields = self._select(row, offset, max_bytes, limit)
+        if not fields:
+            return None
+        start = fields[0][2]
+        length = fields[-1][2] + fields[-1][6] - start
+        data = read_data(start, length) if read_data else self._files.read(self.data_path, start, length)
+        available, count, total, end = len(data), 0, 0, 0
+        for entry in fields:
+            size = entry[6]
+            if end + size > available:
+                break
+            if entry[13] & COMPRESSION_MASK:
+                size = message_size(data, end, entry)
+            if count and total + size > max_bytes:
+                break
+            count, total, end = count + 1, total + size, end + entry[6]
+        if not count:
+            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=fields[0][0])
+        next_offset = fields[count - 1][1] + 1
+        self._next_read = (next_offset, row + count)
+        return LogSlice(raw[: count * ENTRY_SIZE], data[:end], fields[0][0], next_offset, total)
+
+    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, list[tuple[int, ...]]]:
+        """Returns the index entries from `row` whose stored size fits the limits, both packed and unpacked."""
+        raw, selected, size, crc32c = b"", list[tuple[int, ...]](), 0, google_crc32c.value
+        block_entries = 16
+        while block := self._read_index(row + len(selected), min(block_entries, limit - offset)):
+            at = len(raw)
+            raw += block
+            for entry in ENTRY_FIELDS.iter_unpack(block):
+                if crc32c(raw[at : at + ENTRY_SIZE]) != VALID_ENTRY_CRC or not entry[0] <= offset <= entry[1]:
+                    if selected:
+                        return raw, selected
+                    raise CorruptIndex(self)
+                size += entry[6]
+                if entry[1] >= limit or (selected and size > max_bytes):
+                    return raw, selected
+                selected.append(entry)
+                offset, at = entry[1] + 1, at + ENTRY_SIZE
+            if offset >= limit:
+                break
+            block_entries *= 4
+        if not selected:
+            raise CorruptIndex(self)
+        return raw, selected
+
+    def load_timestamps(self) -> Timestamps:
+        """Updates `timestamps` from the index entries that it does not cover yet, and returns it."""
+        count, first, largest, delete_horizon = self.timestamps
+        for entries in self.entry_blocks(count):
+            first = first if count else int(entries["max_timestamp"][0])
+            largest = max(largest, int(entries["max_timestamp"].max()))
+            horizons = entries["min_timestamp"][entries["attributes"] & DELETE_HORIZON != 0]
+            delete_horizon = int(horizons.min(initial=delete_horizon))
+            count += len(entries)
+        self.timestamps = result = Timestamps(count, first, largest, delete_horizon)
+        return result
+
+    def scanner(self, size: int) -> SegmentScanner:
+        """Returns a scanner for the first `size` bytes of the data file."""
+        return SegmentScanner(lambda position, length: self._files.read(self.data_path, position, length), size)
+
+
+class SegmentWriter:
+    """Writes a complete segment under temporary names, for compaction and salvage.
+
+    Attributes:
+        segment: The segment as it will be once the caller has renamed the files.
+        paths: The temporary and the final path of the data file, and then of the index.
+    """
+
+    def __init__(self, files: FileSystem, directory: str, base_offset: int, schema: pa.Schema, sparse: int) -> None:
+        self.segment = segment = Segment(files, directory, base_offset, sparse)
+        self.paths = [(path + TEMPORARY_SUFFIX, path) for path in (segment.data_path, segment.index_path)]
+        self._files = files
+        self.discard()
+        self._data_file, self._index_file = (files.open_append(temporary) for temporary, _ in self.paths)
+        self._pieces: list[Piece] = [schema_message(schema, sparse)]
+        self._entries: list[bytes] = []
+        segment.size = len(self._pieces[0])
+
+    def add(self, batch: LogBatch) -> None:
+        """Appends the next batch."""
+        segment, length = self.segment, len(batch.metadata) + len(batch.body)
+        self._entries.append(pack_entry(batch.header, segment.size, length, len(batch.metadata)))
+        self._pieces += (batch.metadata, batch.body)
+        segment.size += length
+        segment.next_offset = batch.header.last_offset + 1
+        if segment.size - segment.synced_size >= _IO_BYTES:
+            self._write()
+
+    def _write(self) -> None:
+        entries, segment = b"".join(self._entries), self.segment
+        self._files.append(self._data_file, self._pieces, sum(map(len, self._pieces)))
+        self._files.append(self._index_file, [entries], len(entries))
+        segment.index = (segment.index[0] + len(self._entries), b"")
+        segment.synced_size = segment.size  # This becomes true in `finish`.
+        self._pieces, self._entries = [], []
+
+    def finish(self) -> None:
+        """Ends the stream and makes both files durable under their temporary names."""
+        self._pieces.append(ipc.END_OF_STREAM)
+        self._write()
+        self._files.sync(self._data_file)
+        self._files.sync(self._index_file)
+        self.segment.checkpointed = True
+
+    def discard(self) -> None:
+        """Removes the temporary files if they exist."""
+        for temporary, _ in self.paths:
+            self._files.remove(temporary)
+
+
+class ScannedBatch(NamedTuple):
+    """A batch in a data file.
+
+    Attributes:
+        position: The position of its message.
+        valid: Whether it matches its CRC. Otherwise its header cannot be trusted.
+    """
+
+    batch: LogBatch
+    position: int
+    valid: bool
+
+    @property
+    def end(self) -> int:
+        """The position after the message."""
+        return self.position + len(self.batch.metadata) + len(self.batch.body)
+
+    def entry(self) -> bytes:
+        """Returns its index entry."""
+        return pack_entry(self.batch.header, self.position, self.end - self.position, len(self.batch.metadata))
+
+
+class InvalidMessage(Exception):
+    """A data file has no readable message at a position. This error does not leave the package.
+
+    Attributes:
+        incomplete: The file ends within the message, as it does after an interrupted write.
+    """
+
+    def __init__(self, problem: str, incomplete: bool = False) -> None:
+        super().__init__(problem)
+        self.incomplete = incomplete
+
+
+class SegmentScanner:
+    """Reads the messages of a data file without its index, and trusts none of its bytes.
+
+    Args:
+        read: Returns bytes of the file by position and length.
+        size: The size of the file.
+    """
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
+        self.size = size
+        self._read_file = read
+        self._buffer, self._buffer_at = b"", 0
+        self._read_ahead = 4096
+
+    def read(self, position: int, length: int) -> bytes:
+        """Returns `length` bytes from a position, or fewer at the end of the file."""
+        start = position - self._buffer_at
+        if start < 0 or start + length > len(self._buffer):
+            self._buffer = self._read_file(position, max(0, min(max(length, self._read_ahead), self.size - position)))
+            self._buffer_at, start = position, 0
+            self._read_ahead = min(4 * self._read_ahead, _IO_BYTES)
+        return self._buffer[start : start + length]
+
+    def _read_exactly(self, position: int, length: int) -> bytes:
+        if position + length > self.size or len(data := self.read(position, length)) < length:
+            raise InvalidMessage("the file ends within a message", incomplete=True)
+        return data
+
+    def _metadata(self, position: int) -> bytes:
+        continuation, length = ipc.PREFIX.unpack(self._read_exactly(position, ipc.PREFIX_SIZE))
+        if continuation != ipc.CONTINUATION or not 0 < length <= _MAX_METADATA_BYTES:
+            raise InvalidMessage("the bytes are not the start of a message")
+        return self._read_exactly(position, ipc.PREFIX_SIZE + length)
+
+    def schema(self) -> tuple[pa.Schema, int]:
+        """Returns the schema at the start of the file and the position of the first batch.
+
+        Raises:
+            InvalidMessage: The file does not start with a schema.
+        """
+        message = self._metadata(0)
         try:
-            self._files.truncate(data, 0)
-            self._files.append(data, [schema], len(schema))
-        except OSError as error:
-            raise CutBackFailed(str(error)) from error
-        self.unsynced = True
-        self.extent = Extent(0, len(schema))
+            schema = pa.ipc.read_schema(pa.py_buffer(message))
+            str(schema)  # This raises if a name is not valid UTF-8.
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise InvalidMessage(f"the schema message is corrupt ({error})") from error
+        return schema, len(message)
 
-    def oldest_timestamp(self) -> int:
-        """The largest timestamp of the first batch, ms; NO_TIMESTAMP when there is none."""
-        if self.oldest is None:
-            self.oldest = int(self.entries()["max_timestamp"][0]) if self.extent.entries else NO_TIMESTAMP
-        return self.oldest
+    def ends_at(self, position: int) -> bool:
+        """Returns whether the file ends at a position or has an end-of-stream marker there."""
+        return position >= self.size or self.read(position, ipc.PREFIX_SIZE) == ipc.END_OF_STREAM
 
-    def waiting_horizon(self) -> int:
-        """When its first tombstones may go, ms; NO_HORIZON where none wait. Of a closed segment."""
-        if self.horizon is None:
-            entries = self.entries()
-            waiting = entries["min_timestamp"][entries["attributes"] & DELETE_HORIZON != 0]
-            self.horizon = int(waiting.min()) if len(waiting) else NO_HORIZON
-        return self.horizon
-
-    def release_writers(self) -> None:
-        """Closes the files for writing; they open again when needed."""
-        data = self._data
-        if data is not None and data.reserved:
-            with contextlib.suppress(OSError):  # the room is given back some other time
-                self._files.give_back(data)
-        self._data = self._index = None
-
-    def release(self) -> None:
-        """Closes the files and lets go of the mappings, once nobody uses them."""
-        self.release_writers()
-        self._view.release()
-
-    def pin(self) -> SegmentView:
-        """Maps the whole segment. Readers that hold it then go on reading these files, even when others take their
-        names: those may be shorter, and a reader would touch bytes beyond their end."""
-        self._view.pin(self.extent)
-        return self._view
-
-    def remove_files(self) -> None:
-        """Unlinks the segment; readers that have it mapped keep it.
+    def batch_at(self, position: int) -> ScannedBatch:
+        """Returns the batch at a position.
 
         Raises:
-            OSError: a file could not be unlinked.
+            InvalidMessage: There is no readable batch.
+            UnsupportedVersion: The batch has an unknown format version.
         """
-        self.removed = True
-        self.release()  # before the unlink: closing a large unlinked file waits until the disk has freed it
-        self._unlink()
+        metadata = self._metadata(position)
+        if len(metadata) < ipc.CRC_END:
+            raise InvalidMessage("the message is too short for a batch")
+        (body_size,) = _INT64.unpack_from(metadata, ipc.BODY_LENGTH_AT)
+        if body_size < 0 or (len(metadata) + body_size) % 8:
+            raise InvalidMessage(f"the message has an invalid body length of {body_size}")
+        body = self._read_exactly(position + len(metadata), body_size)
+        ipc.check_version(metadata, body)
+        try:
+            header = ipc.read_header(metadata)
+        except CorruptRecord as error:
+            raise InvalidMessage("the batch header is corrupt") from error
+        return ScannedBatch(LogBatch(header, metadata, body), position, ipc.matches_crc(metadata, body, header.crc))
 
-    def replace_files(self) -> None:
-        """Unlinks the segment to make room for another of its name; see `pin`.
+    def find_batch(self, start: int) -> int:
+        """Returns the first position from `start` that looks like a batch, or the size of the file if there is none.
+
+        The search also finds the first batch that a truncation removed, for which `ends_at` returns True.
+        """
+        overlap = len(ipc.SIGNATURE)
+        for block_at in range(start + ipc.SIGNATURE_AT, self.size, _IO_BYTES):
+            found = self.read(block_at, _IO_BYTES + overlap).find(ipc.SIGNATURE)
+            if found >= 0:
+                return block_at + found - ipc.SIGNATURE_AT
+        return self.size
+
+    def valid_batches(self, position: int, offset: int) -> Iterator[ScannedBatch]:
+        """Yields the batches from a position to the end of the stream. The first one must start at `offset`.
 
         Raises:
-            OSError: a file could not be mapped or unlinked.
+            InvalidMessage: A batch is unreadable, is corrupt or does not continue the previous one.
+            UnsupportedVersion: A batch has an unknown format version.
         """
-        self.pin()
-        self._unlink()
-        self.release_writers()
-
-    def _unlink(self) -> None:
-        self.removed = True
-        self._files.remove(self.path(DATA_SUFFIX))
-        self._files.remove(self.path(INDEX_SUFFIX))
-
-
-def segment_row(segments: Sequence[Segment], offset: int) -> int:
-    """The row of the last of these ascending segments that begins at or before `offset`; -1: none does."""
-    return bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
+        while not self.ends_at(position):
+            scanned = self.batch_at(position)
+            header = scanned.batch.header
+            if not scanned.valid:
+                raise InvalidMessage("the batch does not match its CRC32C")
+            if header.base_offset != offset or header.last_offset < offset:
+                raise InvalidMessage(f"the batch starts at offset {header.base_offset}")
+            yield scanned
+            position, offset = scanned.end, header.last_offset + 1

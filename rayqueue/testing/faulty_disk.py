@@ -37,7 +37,7 @@ class FaultyDisk(OsFiles):
         finally:
             self._responsive.set()
 
-    def write(self, file: AppendFile, pieces: Sequence[Piece | memoryview]) -> int:
+    def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
         self._responsive.wait()
         if code := self._errno:
             raise OSError(code, os.strerror(code), file.path)

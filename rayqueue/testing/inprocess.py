@@ -32,9 +32,9 @@ from rayqueue.actors.replication.start_mark import Mark
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
 from rayqueue.net.addresses import format_addresses
-from rayqueue.protocol.index_entries import ENTRY
+from rayqueue.protocol.batches import ENTRY
 from rayqueue.storage.files import OsFiles
-from rayqueue.storage.log import Log
+from rayqueue.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
 from rayqueue.testing.faulty_network import CLIENT, FaultyNetwork, Node, running_as
 from rayqueue.testing.waiting import POLL_INTERVAL_S
@@ -265,8 +265,9 @@ class InProcessCluster:
         for slot in slots:
             self.stop_replica(broker_id, slot)
         for partition in partitions:
-            log = Log.open(OsFiles(), str(partition.directory), partition.schema, partition.config)
-            log.truncate(max(log.log_start_offset, log.log_end_offset - lost_records))
+            directory = str(partition.directory)
+            log = Log.open(OsFiles(), directory, partition.schema, partition.config, marker_path(directory), True)
+            log.truncate(max(log.start_offset, log.end_offset - lost_records))
             log.close()
         for path in (self.data_dir / str(broker_id)).glob("starts/*/replica-*"):
             if (mark := read_json(path, Mark)) is not None:

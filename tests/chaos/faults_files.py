@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from rayqueue.protocol.index_entries import ENTRY
+from rayqueue.protocol.batches import ENTRY
 from rayqueue.storage.files import OsFiles
 from tests.chaos.faults_processes import Outcome
 from tests.chaos.world import NotPossible, World

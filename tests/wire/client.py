@@ -14,9 +14,8 @@ from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import AdminConfig
 from rayqueue.net.blocking import BlockingConnection
 from rayqueue.protocol import api, ipc
-from rayqueue.protocol.batches import decode
+from rayqueue.protocol.batches import decode, unpack_entries
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
-from rayqueue.protocol.index_entries import unpack_entries
 from rayqueue.protocol.replica import (
     FETCH,
     PRODUCE,

@@ -9,11 +9,25 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord
-from rayqueue.protocol.batch_header import CONTROL_BATCH, LOG_APPEND_TIME, SPARSE_BATCH
-from rayqueue.protocol.batches import check_crc, decode, read_records
-from rayqueue.protocol.index_entries import ENTRY_FIELDS, ENTRY_SIZE, Entries, is_sound
+from rayqueue.protocol.batch_header import (
+    CONTROL_BATCH,
+    ENTRY_FIELDS,
+    ENTRY_SIZE,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    entry_is_valid,
+)
+from rayqueue.protocol.batches import (
+    OFFSET_COLUMN,
+    Entries,
+    Offsets,
+    check_crc,
+    decode,
+    message_size,
+    offsets_of,
+    read_records,
+)
 from rayqueue.protocol.small_batches import Records
-from rayqueue.protocol.sparse import OFFSET_COLUMN, Offsets, offsets_of
 
 _KINDS = CONTROL_BATCH | LOG_APPEND_TIME | SPARSE_BATCH
 # Places in an index entry, as ENTRY_FIELDS unpacks it.
@@ -28,7 +42,7 @@ class Run:
         batches: record batches; they share memory with the chunk.
         offsets: of the rows, ascending, where compaction has left holes; None: they are consecutive.
         records: what was read instead of them, where the batches are small and only records are wanted; else None.
-        columns: those read, None for all. size: bytes of the messages.
+        columns: those read, None for all. size: bytes of the messages, decompressed.
         leader_epoch: under which they were written. append_time: timestamps are the log's, not the producer's.
         rows: what `rows.Rows` keeps here.
     """
@@ -194,7 +208,9 @@ class LogChunk:
             columns,
             epoch,
             bool(kind & LOG_APPEND_TIME),
-            self._start(end) - self._start(first),
+            sum(message_size(self._data, self._start(i), self._fields[i]) for i in range(first, end))
+            if read is None
+            else self._start(end) - self._start(first),
             read,
             offsets,
         )
@@ -222,7 +238,7 @@ class LogChunk:
         return end, _joined(found)
 
     def _check_entry(self, index: int) -> None:
-        if not (self._entries_checked or is_sound(self._raw[index * ENTRY_SIZE : (index + 1) * ENTRY_SIZE])):
+        if not (self._entries_checked or entry_is_valid(self._raw[index * ENTRY_SIZE : (index + 1) * ENTRY_SIZE])):
             before = self._last[index - 1] if index else self.base_offset - 1
             raise CorruptRecord(f"the index entry after offset {before} does not match its CRC32C")
 

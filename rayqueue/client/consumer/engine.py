@@ -46,9 +46,9 @@ from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, StorageError
 from rayqueue.net.addresses import may_be_here
+from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.controller import Endpoint, MetadataResponse
 from rayqueue.protocol.groups import CommittedOffset
-from rayqueue.protocol.index_entries import unpack_entries
 from rayqueue.storage.mapped import MappedLog
 from rayqueue.validation import validate
 
@@ -307,7 +307,7 @@ class Engine:
         if found is None:
             self.machine.unmap(cursor)
             return None
-        chunk = LogChunk(found.data, found.entries, self.config.check_crcs, entries_checked=True)
+        chunk = LogChunk(found.data, unpack_entries(found.entries), self.config.check_crcs, entries_checked=True)
         cursor.accept(chunk, charged=False)
         return chunk
 

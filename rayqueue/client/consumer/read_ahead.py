@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from rayqueue.client.consumer.chunk import LogChunk
 from rayqueue.errors import CorruptRecord
-from rayqueue.protocol.crc import RELEASES
+from rayqueue.protocol.ipc import CRC_RELEASES_GIL
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -29,7 +29,7 @@ class Ahead:
     def __init__(self) -> None:
         self._chunks: _Queue = SimpleQueue()
         self._thread: threading.Thread | None = None
-        self._idle = not RELEASES  # there is nothing to be gained, or no thread to be had
+        self._idle = not CRC_RELEASES_GIL  # there is nothing to be gained, or no thread to be had
 
     def check(self, chunk: LogChunk) -> None:
         """Has the CRCs of a chunk compared."""

@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from rayqueue.client.consumer.chunk import Run
 from rayqueue.client.consumer.layout import TopicLayout
-from rayqueue.protocol.sparse import Offsets
+from rayqueue.protocol.batches import Offsets
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 _TOPIC_ROWS = 1024

@@ -21,10 +21,8 @@ from rayqueue.client.producer.future import Part, Receipt
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
-from rayqueue.protocol.columns import binary_array, nulls
-from rayqueue.protocol.crc import crc_of
-from rayqueue.protocol.ipc import PREFIX_SIZE
-from rayqueue.protocol.schemas import HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.protocol.ipc import PREFIX_SIZE, crc_of
+from rayqueue.protocol.schemas import HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.protocol.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
 
 Times = npt.NDArray[np.int64]

@@ -13,9 +13,8 @@ from rayqueue.actors.groups.batches import Encoded, Latest, encode_batch, read_b
 from rayqueue.actors.replication.batch_checks import BatchChecks
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidTopic
-from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.index_entries import pack_entry
-from rayqueue.protocol.ipc import build_header, split_message, wire_crc
+from rayqueue.protocol.batch_header import BatchHeader, pack_entry
+from rayqueue.protocol.ipc import build_metadata, metadata_template, split_message, wire_crc
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.small_batches import WRITE_RECORDS_MAX
@@ -35,7 +34,7 @@ def logged(batches: list[list[Encoded]], producer_id: int = GROUP_PRODUCER_BASE)
         batch = ProduceBatch(b"t" * 16, 0, 0, producer_id, 1, 0, count, NOW, NOW, 0, crc)
         checks.check(batch, row, message, wire_crc(message, body_crc), CONFIG)
         header = BatchHeader(offset, offset + count - 1, count, 0, producer_id, 1, 0, NOW, NOW, 0, 0)
-        head, header.crc = build_header(message, header, body_crc)
+        head = build_metadata(metadata_template(message), header, body_crc)
         entries += pack_entry(header, len(data), len(head) + message.body.size, len(head))
         data += head + bytes(message.body)
         offset += count

@@ -1,4 +1,4 @@
-"""What the storage tests share: batches with recognisable records, whole-log reads, and file systems that fail."""
+"""Batches with recognisable records, and file systems that fail, crash or lose power."""
 
 from __future__ import annotations
 
@@ -10,129 +10,128 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import google_crc32c
 import pyarrow as pa
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.batches import decode
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader
+from rayqueue.protocol.batches import batch_header, decode, encode_batch, unpack_entries
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.storage.files import AppendFile, OsFiles, Piece
-from rayqueue.storage.log import Log, LogBatch
+from rayqueue.storage.log import Log, marker_path
 
-EVERYTHING = 1 << 62
+NO_LIMIT = 1 << 62
+
+Record = tuple[bytes | None, bytes | None]
 
 
 @contextmanager
 def scratch() -> Iterator[Path]:
-    """A directory in memory, where there is one: for tests that make thousands of logs, or run examples."""
+    """Yields a temporary directory, in memory if possible."""
     memory = "/dev/shm"
     with tempfile.TemporaryDirectory(dir=memory if os.access(memory, os.W_OK) else None) as directory:
         yield Path(directory)
 
 
-def config(**settings: object) -> TopicConfig:
-    return TopicConfig.parse(settings)
+def log_directory(broker: Path) -> Path:
+    return broker / "partitions" / f"topic-{'0' * 32}-0"
 
 
-def value(offset: int, size: int = 20) -> bytes:
-    """The record that every test expects at an offset."""
-    return (b"record %d " % offset).ljust(size, b".")
+def open_log(directory: Path, files: OsFiles | None = None, unclean: bool = False, **settings: object) -> Log:
+    """Opens a log of the default schema. The default file system skips fsync."""
+    config = TopicConfig.parse(settings)
+    return Log.open(files or FastFiles(), str(directory), DEFAULT_SCHEMA, config, marker_path(str(directory)), unclean)
 
 
-def batch(
-    base: int,
-    count: int = 1,
-    timestamp: int = 1_000,
-    size: int = 20,
-    epoch: int = 0,
-    producer: tuple[int, int, int] = (-1, -1, -1),
-    attributes: int = 0,
-    codec: str | None = None,
-) -> LogBatch:
-    """A batch for offsets base to base + count - 1; its records' timestamps count up from `timestamp`."""
-    rows = pa.record_batch(
-        [
-            pa.array([b"k%d" % (base + i) for i in range(count)], pa.binary()),
-            pa.array([value(base + i, size) for i in range(count)], pa.binary()),
-            pa.nulls(count, HEADERS_TYPE),
-            pa.array(range(timestamp, timestamp + count), TIMESTAMP_TYPE),
-        ],
-        schema=DEFAULT_SCHEMA,
-    )
-    message = ipc.split_message(serialized(rows, codec))
-    pid, pepoch, sequence = producer
-    last = timestamp + count - 1
+def record(offset: int, size: int = 20) -> Record:
+    """Returns the key and the value that `batch` uses for an offset."""
+    return b"k%d" % offset, (b"record %d " % offset).ljust(size, b".")
+
+
+def expected(start: int, end: int, size: int = 20) -> dict[int, Record]:
+    return {offset: record(offset, size) for offset in range(start, end)}
+
+
+def batch_of(
+    base: int, records: Sequence[Record], timestamp: int = 1000, epoch: int = 0, producer: int = -1, codec: str = "none"
+) -> ipc.LogBatch:
+    """Returns a batch of the default schema, whose timestamps count up from `timestamp`."""
+    count = len(records)
+    columns = [binary_array(column) for column in zip(*records, strict=True)]
+    times = b"".join((timestamp + row).to_bytes(8, "little") for row in range(count))
+    columns += [nulls(count, HEADERS_TYPE), pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, pa.py_buffer(times)])]
+    sequence = -1 if producer < 0 else base
     header = BatchHeader(
-        base, base + count - 1, count, epoch, pid, pepoch, sequence, timestamp, last, attributes, 0
+        base, base + count - 1, count, epoch, producer, min(producer, 0), sequence, timestamp, timestamp + count - 1,
+        COMPRESSION_CODES[codec], 0,
     )  # fmt: skip
-    raw, header.crc = ipc.build_header(message, header, google_crc32c.value(message.body))
-    return LogBatch(header, raw, message.body)
+    return ipc.to_log_batch(encode_batch(pa.record_batch(columns, schema=DEFAULT_SCHEMA), codec), header)
 
 
-def serialized(rows: pa.RecordBatch, codec: str | None = None) -> pa.Buffer:
-    """The batch as a record batch message."""
-    if codec is None:
-        return rows.serialize()
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, rows.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
-        writer.write_batch(rows)
-        end = sink.tell()
-    start = rows.schema.serialize().size
-    return sink.getvalue().slice(start, end - start)
+def batch(base: int, count: int = 1, size: int = 20, **options) -> ipc.LogBatch:
+    return batch_of(base, list(expected(base, base + count, size).values()), **options)
 
 
-def fill(log: Log, batches: int, count: int = 1, now_ms: int = 1_000, **kwargs: int) -> None:
-    """Appends so many batches of `count` records, one at a time."""
+def with_version(stored: ipc.LogBatch, version: int) -> ipc.LogBatch:
+    """Returns the batch with another format version and a matching CRC."""
+    metadata = bytearray(stored.metadata)
+    metadata[ipc.VALUE_AT : ipc.VALUE_AT + 2] = b"%02x" % version
+    metadata[ipc.CRC_AT : ipc.CRC_END] = b"0" * 8
+    stored.header.crc = ipc.crc_of(b"".join((stored.body, metadata)))
+    metadata[ipc.CRC_AT : ipc.CRC_END] = b"%08x" % stored.header.crc
+    return ipc.LogBatch(stored.header, bytes(metadata), stored.body)
+
+
+def fill(log: Log, batches: int, count: int = 1, now_ms: int = 1000, **options) -> None:
+    """Appends batches one at a time, as a replica does."""
     for _ in range(batches):
-        log.append([batch(log.log_end_offset, count, **kwargs)], now_ms)
+        log.append([batch(log.end_offset, count, **options)], now_ms)
+        log.write_index()
 
 
-def slices(log: Log, max_bytes: int = 1 << 20) -> Iterator[tuple[int, list[pa.RecordBatch]]]:
-    """Everything from the log start to the log end: (base offset, batches) of each slice."""
-    offset = log.log_start_offset
-    while (piece := log.read(offset, max_bytes, EVERYTHING)) is not None:
-        assert piece.base_offset <= offset < piece.next_offset
-        yield piece.base_offset, decode(piece.data, piece.entries, log.schema)
-        offset = piece.next_offset
-    assert offset == log.log_end_offset
+def read_all(log: Log) -> dict[int, Record]:
+    """Returns the records from the start offset on, and checks that the batches cover every offset."""
+    records, offset = {}, log.start_offset
+    while (found := log.read(offset, 1 << 20, NO_LIMIT)) is not None:
+        entries = unpack_entries(found.entries)
+        for entry, rows in zip(entries, decode(pa.py_buffer(found.data), entries, log.schema), strict=True):
+            header = batch_header(entry)
+            assert header.base_offset == offset or header.base_offset < offset == log.start_offset
+            sparse = header.attributes & SPARSE_BATCH
+            offsets = rows["offset"].to_pylist() if sparse else range(header.base_offset, header.last_offset + 1)
+            pairs = zip(rows["key"].to_pylist(), rows["value"].to_pylist(), strict=True)
+            records.update(zip(offsets, pairs, strict=True))
+            offset = header.last_offset + 1
+    assert offset == log.end_offset
+    return {offset: pair for offset, pair in records.items() if offset >= log.start_offset}
 
 
-def values(log: Log) -> list[bytes]:
-    """The values of all records from the log start on."""
-    found: list[bytes] = []
-    first = None
-    for base, batches in slices(log):
-        first = base if first is None else first
-        for rows in batches:
-            found += rows.column("value").to_pylist()
-    return found[log.log_start_offset - first :] if first is not None else []
+def segment_files(directory: Path) -> list[Path]:
+    return sorted(directory.glob("*.arrow"))
 
 
-def expected(start: int, end: int, size: int = 20) -> list[bytes]:
-    return [value(offset, size) for offset in range(start, end)]
+def contents(directory: Path) -> dict[str, bytes]:
+    """Returns every file below a directory."""
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def names(directory: Path, suffix: str = "") -> list[str]:
-    return sorted(path.name for path in directory.iterdir() if path.name.endswith(suffix))
+def flip_bit(path: Path, position: int, bit: int = 0) -> None:
+    with path.open("r+b") as file:
+        file.seek(position)
+        (byte,) = file.read(1)
+        file.seek(position)
+        file.write(bytes([byte ^ 1 << bit]))
 
 
-def open_under(directory: Path) -> int:
-    """Descriptors of this process on files below a directory."""
-    found = 0
-    for descriptor in os.listdir("/dev/fd"):
-        try:
-            held = os.stat(int(descriptor))
-        except OSError:
-            continue
-        paths = [path for path in directory.rglob("*") if path.is_file()]
-        found += any((held.st_dev, held.st_ino) == (path.stat().st_dev, path.stat().st_ino) for path in paths)
-    return found
+def corrupt_record(directory: Path, offset: int) -> None:
+    """Flips a bit in the value that `batch` wrote at an offset."""
+    marker = b"record %d " % offset
+    (path,) = [path for path in segment_files(directory) if marker in path.read_bytes()]
+    flip_bit(path, path.read_bytes().index(marker) + len(marker))
 
 
 class FastFiles(OsFiles):
-    """Files without real fsyncs, for tests that open thousands of logs and lose no power."""
+    """Real files without fsync."""
 
     def sync(self, file: AppendFile) -> None:
         os.fstat(file.fd)
@@ -142,85 +141,67 @@ class FastFiles(OsFiles):
 
 
 class FullDisk(FastFiles):
-    """A disk with room for `room` bytes; None: enough. Writes beyond it are cut short, then fail."""
+    """A disk with `room` free bytes, or unlimited room if it is None. The last write that fits is short."""
 
     def __init__(self) -> None:
         self.room: int | None = None
-        self.truncate_fails = False
 
-    def write(self, file: AppendFile, pieces: Sequence[Piece | memoryview]) -> int:
-        if self.room is None:
-            return super().write(file, pieces)
-        data = b"".join(bytes(piece) for piece in pieces)[: self.room]
-        if not data:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file.path)
-        self.room -= len(data)
+    def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
+        data = b"".join(pieces)
+        if self.room is not None and data:
+            data = data[: self.room]
+            if not data:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file.path)
+            self.room -= len(data)
         return super().write(file, [data])
-
-    def truncate(self, file: AppendFile, size: int) -> None:
-        if self.truncate_fails:
-            raise OSError(errno.EIO, os.strerror(errno.EIO), file.path)
-        super().truncate(file, size)
-
-
-class NoDescriptors(FastFiles):
-    """A process that may open `left` more files; None: enough."""
-
-    def __init__(self) -> None:
-        self.left: int | None = None
-
-    def open_append(self, path: str, create: bool = True) -> AppendFile:
-        if self.left is not None:
-            if self.left == 0:
-                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), path)
-            self.left -= 1
-        return super().open_append(path, create)
-
-
-class BrokenDisk(FastFiles):
-    """A disk whose next fsync or write fails with EIO, once."""
-
-    def __init__(self) -> None:
-        self.fail_sync = False
-        self.fail_write = False
-        self.syncs = 0
-
-    def sync(self, file: AppendFile) -> None:
-        self.syncs += 1
-        if self.fail_sync:
-            self.fail_sync = False
-            raise OSError(errno.EIO, os.strerror(errno.EIO), file.path)
-
-    def write(self, file: AppendFile, pieces: Sequence[Piece | memoryview]) -> int:
-        if self.fail_write:
-            self.fail_write = False
-            raise OSError(errno.EIO, os.strerror(errno.EIO), file.path)
-        return super().write(file, pieces)
-
-
-def open_log(directory: Path, files: OsFiles | None = None, **settings: object) -> Log:
-    """A log of the default schema, on files without fsync unless others are given."""
-    return Log.open(files or FastFiles(), str(directory), DEFAULT_SCHEMA, config(**settings))
 
 
 class Crash(Exception):
     """The process ends here."""
 
 
-class Dying(FastFiles):
-    """A process that dies before its n-th change of the file system."""
+class PowerLoss(OsFiles):
+    """Files that remember what is durable, and that can crash the process before any change.
 
-    def __init__(self, left: int) -> None:
-        self.left = left
+    Attributes:
+        changes_left: The number of changes after which every further change raises `Crash`, or None.
+    """
+
+    def __init__(self) -> None:
+        self.changes_left: int | None = None
+        self._contents: dict[int, bytes] = {}  # The content of each inode at its last fsync.
+        self._names: dict[str, dict[str, int]] = {}  # The inode of each name at the directory's last fsync.
+        self._open: dict[int, int] = {}  # A descriptor for each inode, which keeps removed files readable.
 
     def _change(self) -> None:
-        if self.left == 0:
+        if self.changes_left == 0:
             raise Crash
-        self.left -= 1
+        if self.changes_left is not None:
+            self.changes_left -= 1
 
-    def write(self, file: AppendFile, pieces: object) -> int:
+    def open_append(self, path: str, create: bool = True) -> AppendFile:
         self._change()
-        return super().write(file, pieces)  # type: ignore[arg-type]
+        file = super().open_append(path, create)
+        inode = os.fstat(file.fd).st_ino
+        if inode not in self._open:
+            self._open[inode] = os.open(path, os.O_RDONLY)
+        return file
+
+    def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
+        self._change()
+        if self.changes_left == 0:  # The process is killed in the middle of this write.
+            data = b"".join(pieces)
+            super().write(file, [data[: len(data) * 2 // 3]])
+            raise Crash
+        return super().write(file, pieces)
+
+    def overwrite(self, path: str, position: int, data: bytes) -> None:
+        self._change()
+        super().overwrite(path, position, data)
+
+    def truncate(self, file: AppendFile, size: int) -> None:
+        self._change()
+        super().truncate(file, size)
 
     def replace(self, source: str, target: str) -> None:
         self._change()
@@ -230,66 +211,49 @@ class Dying(FastFiles):
         self._change()
         super().remove(path)
 
-    def truncate(self, file: AppendFile, size: int) -> None:
-        self._change()
-        super().truncate(file, size)
-
-
-class PowerLoss(OsFiles):
-    """Files that remember what was durable: the content of each at its last fsync, the names in each directory.
-
-    `lose_power` makes of it a directory such as a power cut may leave.
-    """
-
-    def __init__(self) -> None:
-        self._contents: dict[int, bytes] = {}  # inode -> content at its last fsync
-        self._names: dict[str, dict[str, int]] = {}  # directory -> name -> inode at its last fsync
-        self._open: dict[int, int] = {}  # inode -> descriptor: keeps unlinked files, and inodes from being reused
-
-    def open_append(self, path: str, create: bool = True) -> AppendFile:
-        file = super().open_append(path, create)
-        inode = os.fstat(file.fd).st_ino
-        if inode not in self._open:
-            self._open[inode] = os.open(path, os.O_RDONLY)
-        return file
-
     def sync(self, file: AppendFile) -> None:
+        self._change()
         inode = os.fstat(file.fd).st_ino
-        self._contents[inode] = _content(self._open[inode])
+        self._contents[inode] = self._content(inode)
 
     def sync_directory(self, path: str) -> None:
-        self._names[path] = _names(path)
+        self._change()
+        self._names[path] = self._list(path)
 
     def lose_power(self, directory: str, target: Path, rng: random.Random) -> None:
-        """Copies to `target` what a power cut now might leave of `directory`."""
-        durable, present = self._names.get(directory, {}), _names(directory)
-        target.mkdir()
+        """Copies to `target` what a power loss might leave of a directory. Each unsynced name is decided separately."""
+        durable, present = self._names.get(directory, {}), self._list(directory)
+        target.mkdir(parents=True)
         for name in sorted(durable.keys() | present.keys()):
             inode = rng.choice([durable.get(name), present.get(name)])
             if inode is not None:
-                (target / name).write_bytes(self._left(inode, rng))
+                (target / name).write_bytes(self._surviving_content(inode, rng))
 
-    def _left(self, inode: int, rng: random.Random) -> bytes:
-        safe = self._contents.get(inode, b"")
-        now = _content(self._open[inode])
-        if not now.startswith(safe):  # it was cut or overwritten since
-            return rng.choice([safe, now])
-        left = bytearray(now[: rng.randint(len(safe), len(now))])
-        if rng.random() < 0.3 and len(left) > len(safe):  # blocks that were allocated, but not written
-            hole = rng.randint(len(safe), len(left))
-            end = rng.randint(hole, len(left))
-            left[hole:end] = bytes(end - hole)
+    def adopt(self, directory: Path) -> None:
+        """Treats the current content of a directory as durable."""
+        for path in directory.iterdir():
+            self.sync(self.open_append(str(path)))
+        self.sync_directory(str(directory))
+
+    def _surviving_content(self, inode: int, rng: random.Random) -> bytes:
+        durable, current = self._contents.get(inode, b""), self._content(inode)
+        if not current.startswith(durable):  # The file was truncated or overwritten.
+            return rng.choice([durable, current])
+        left = bytearray(current[: rng.choice([len(current), rng.randint(len(durable), len(current))])])
+        if rng.random() < 0.3:  # Some blocks were allocated but not written.
+            start = rng.randint(len(durable), len(left))
+            end = rng.randint(start, len(left))
+            left[start:end] = bytes(end - start)
         return bytes(left)
+
+    def _content(self, inode: int) -> bytes:
+        return os.pread(self._open[inode], os.fstat(self._open[inode]).st_size, 0)
+
+    @staticmethod
+    def _list(directory: str) -> dict[str, int]:
+        return {entry.name: entry.inode() for entry in os.scandir(directory)} if os.path.isdir(directory) else {}
 
     def close(self) -> None:
         for descriptor in self._open.values():
             os.close(descriptor)
         self._open.clear()
-
-
-def _content(descriptor: int) -> bytes:
-    return os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-
-
-def _names(directory: str) -> dict[str, int]:
-    return {entry.name: entry.inode() for entry in os.scandir(directory)}

@@ -17,8 +17,7 @@ from rayqueue.client.producer.encoding.dicts import Encoding, check_serialized, 
 from rayqueue.client.producer.encoding.records import check_range
 from rayqueue.client.producer.encoding.values import exact_array
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
-from rayqueue.protocol.columns import nulls
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, nulls
 
 # They stand in what a consumer reads; a table read from one topic can be produced to another.
 IGNORED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp_type"})

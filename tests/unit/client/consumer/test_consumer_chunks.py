@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import google_crc32c
 import pyarrow as pa
 import pytest
 
@@ -14,9 +13,9 @@ from rayqueue.client.consumer.rows import Rows
 from rayqueue.client.consumer.tables import Stretch, TableBuilder
 from rayqueue.errors import CorruptRecord, SchemaMismatch
 from rayqueue.protocol import batches, ipc
-from rayqueue.protocol.batch_header import CONTROL_BATCH, LOG_APPEND_TIME, BatchHeader
+from rayqueue.protocol.batch_header import CONTROL_BATCH, LOG_APPEND_TIME, BatchHeader, pack_entry
+from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.index_entries import pack_entry, unpack_entries
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 
 LAYOUT = TopicLayout(TopicInfo("t", b"t" * 16, b"", False, "", {}, []))
@@ -33,7 +32,7 @@ def chunk_of(*described: dict[str, Any], base: int = 0, check: bool = True, dama
         columns = [pa.nulls(rows, pa.binary()), pa.array(values, pa.binary()), pa.nulls(rows, HEADERS_TYPE), times]
         message = ipc.split_message(pa.record_batch(columns, schema=DEFAULT_SCHEMA).serialize())
         head = BatchHeader(base, base + count - 1, rows, batch.get("epoch", 3), -1, -1, -1, 0, 5555, attributes, 0)
-        raw, head.crc = ipc.build_header(message, head, google_crc32c.value(message.body))
+        raw = ipc.to_log_batch(message, head).metadata
         body = bytearray(message.body)
         if index == damaged:
             body[0] ^= 1

@@ -5,14 +5,12 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-import google_crc32c
 import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.actors.replication.batch_checks import BatchChecks
 from rayqueue.client.consumer.chunk import LogChunk, Run
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.client.consumer.rows import Rows
@@ -24,13 +22,20 @@ from rayqueue.config.topic import PARTITIONERS, TopicConfig
 from rayqueue.errors import CorruptRecord, SerializationError
 from rayqueue.message import Message
 from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, CONTROL_BATCH, LOG_APPEND_TIME, SPARSE_BATCH, BatchHeader
-from rayqueue.protocol.batches import read_records
+from rayqueue.protocol.batch_header import (
+    COMPRESSION_CODES,
+    CONTROL_BATCH,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    BatchHeader,
+    pack_entry,
+)
+from rayqueue.protocol.batches import read_records, unpack_entries
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.index_entries import pack_entry, unpack_entries
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.small_batches import BYTES_MAX, READ_RECORDS_MAX, WRITE_RECORDS_MAX, write_message
+from rayqueue.replication.log_validator import LogValidator
 from tests.unit.client.producer.test_producer_batches import make_chunk, make_topic, rows, values
 
 LAYOUT = TopicLayout(TopicInfo("t", b"t" * 16, b"", False, "", {}, []))
@@ -69,16 +74,14 @@ def test_both_ways_make_the_same_batches(
 
 def test_the_leader_takes_them() -> None:
     topic = make_topic(3)
-    checks = BatchChecks(DEFAULT_SCHEMA, 1 << 20)
+    validator = LogValidator(DEFAULT_SCHEMA, "key", 1 << 20)
     records = [(b"v" * (i % 7) if i % 5 else None, b"k" if i % 3 else None) for i in range(40)]
     for batch in chunk_to_batches(make_chunk(topic, records, headers={3: [("h", None)], 4: []}), 1 << 20, 0.0):
         told = ProduceBatch(
             *(b"t" * 16, batch.lane.partition, 0, 1, 0, 0, batch.record_count, batch.min_timestamp),
             *(batch.max_timestamp, batch.attributes, batch.crc),
         )
-        split = ipc.split_message(batch.message)
-        crc = ipc.wire_crc(split, google_crc32c.value(split.body))
-        checks.check(told, batch.message, split, crc, TopicConfig.parse({}))
+        validator.validate(told, batch.message, TopicConfig.parse({}), batch.max_timestamp)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +197,7 @@ class LogBytes:
         split = ipc.split_message(message)
         count, base = split.length, self.offset
         head = BatchHeader(base, base + count - 1, count, epoch, -1, -1, -1, 0, 5555, attributes, 0)
-        raw, head.crc = ipc.build_header(split, head, google_crc32c.value(split.body))
+        raw = ipc.to_log_batch(split, head).metadata
         body = split.body.to_pybytes()
         self.entries += pack_entry(head, len(self.data), len(raw) + len(body), len(raw))
         self.data += raw + body

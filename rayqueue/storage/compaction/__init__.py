@@ -1,1 +1,0 @@
-"""Log compaction: of each key the newest record stays, at its offset."""

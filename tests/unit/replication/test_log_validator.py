@@ -1,0 +1,316 @@
+"""The leader accepts only batches that every consumer can decode, and followers accept only intact ones."""
+
+from __future__ import annotations
+
+import random
+import struct
+import sys
+from collections import Counter
+
+import google_crc32c
+import msgspec
+import pyarrow as pa
+import pytest
+
+from rayqueue.client.consumer.chunk import LogChunk
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import (
+    CorruptRecord,
+    InvalidRecord,
+    ProtocolError,
+    RayQueueError,
+    RecordTooLarge,
+    SchemaMismatch,
+    UnsupportedVersion,
+)
+from rayqueue.protocol import ipc
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, BatchHeader, pack_entry
+from rayqueue.protocol.batches import encode_batch, unpack_entries
+from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, typed_log_schema
+from rayqueue.protocol.small_batches import write_message
+from rayqueue.replication import log_validator
+from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, decompressed_size, parse_log_batches
+from tests.unit.storage.harness import batch, with_version
+
+NOW = 1_700_000_000_000
+HOUR = 3_600_000
+CONFIG = TopicConfig.parse({})
+MAX_BYTES = 4 << 20
+TYPED = typed_log_schema(
+    pa.schema(
+        [
+            pa.field("id", pa.int32(), nullable=False),
+            ("name", pa.large_string()),
+            ("tags", pa.list_(pa.struct([("label", pa.string()), ("flag", pa.bool_())]))),
+            ("nothing", pa.list_(pa.null())),
+        ]
+    )
+)
+
+
+def default_rows(values: list[bytes | None], key: bytes | None = b"k", timestamp: int = NOW) -> pa.RecordBatch:
+    rows = [{"key": key, "value": value, "headers": [("h", b"x")], "timestamp": timestamp} for value in values]
+    return pa.RecordBatch.from_pylist(rows, DEFAULT_SCHEMA)
+
+
+def typed_rows(count: int) -> pa.RecordBatch:
+    row = {"id": 1, "name": "näme", "tags": [{"label": "a", "flag": True}, None], "nothing": [None], "timestamp": NOW}
+    return pa.RecordBatch.from_pylist([row] * count, TYPED)
+
+
+def serialize(rows: pa.RecordBatch, codec: str = "none") -> bytes:
+    message = encode_batch(rows, codec)
+    return message.header + message.body.to_pybytes()
+
+
+def describe(data: bytes, count: int, codec: str = "none", timestamp: int = NOW) -> ProduceBatch:
+    """Returns the request for a message, with a CRC that matches whatever the message contains."""
+    body_at = 8 + int.from_bytes(data[4:8], "little")
+    crc = google_crc32c.value(data[body_at:] + data[:body_at])
+    return ProduceBatch(b"", 0, 0, -1, -1, -1, count, timestamp, timestamp, COMPRESSION_CODES[codec], crc)
+
+
+def validate(rows: pa.RecordBatch, codec: str = "none", timestamp: int = NOW, **settings: object) -> ValidatedBatch:
+    data = serialize(rows, codec)
+    request = describe(data, rows.num_rows, codec, timestamp)
+    return LogValidator(rows.schema, "key", MAX_BYTES).validate(request, data, TopicConfig.parse(settings), NOW)
+
+
+def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, bytes]:
+    """Returns the index entry and the message that consumers receive."""
+    count = request.record_count
+    header = BatchHeader(0, count - 1, count, 0, -1, -1, -1, NOW, NOW, request.attributes, 0)
+    stored = validated.to_log_batch(header)
+    assert decompressed_size(stored) == validated.decompressed_size
+    data = b"".join((stored.metadata, stored.body))
+    return pack_entry(header, 0, len(data), len(stored.metadata)), data
+
+
+def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
+    """Decodes a stored batch in every way that a consumer can, and checks that the results agree."""
+
+    def open_run(columns: tuple[str, ...] | None, records: bool = False):
+        return LogChunk(pa.py_buffer(data), unpack_entries(entry), True).run_at(0, schema, columns, 1 << 30, records)
+
+    (rows,) = open_run(None).batches
+    rows.validate(full=True)
+    values = rows.to_pydict()
+    pa.Table.from_batches([rows, rows]).combine_chunks().validate(full=True)
+    for name in schema.names:
+        assert open_run((name,)).batches[0].column(0).equals(rows.column(name))
+    if schema == DEFAULT_SCHEMA and (records := open_run(None, records=True).records) is not None:
+        assert (records.keys, records.values) == (values["key"], values["value"])
+        assert (records.headers or [[]] * rows.num_rows) == [pairs or [] for pairs in values["headers"]]
+    return rows
+
+
+@pytest.mark.parametrize("codec", ["none", "lz4", "zstd"])
+@pytest.mark.parametrize("rows", [default_rows([b"a", None]), default_rows([bytes(900)] * 500), typed_rows(3)])
+def test_valid_batch_is_read_back_unchanged(rows: pa.RecordBatch, codec: str) -> None:
+    request = describe(serialize(rows, codec), rows.num_rows, codec)
+    for _ in range(2):  # The second call can use the cached shape.
+        assert consume(*store(validate(rows, codec), request), rows.schema).equals(rows)
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"crc": 1}, CorruptRecord),
+        ({"record_count": 3}, ProtocolError),
+        ({"attributes": 4}, ProtocolError),
+        ({"attributes": 1 << 5}, ProtocolError),
+        ({"producer_id": 7}, ProtocolError),
+        ({"min_timestamp": NOW - 1}, ProtocolError),
+        ({"max_timestamp": NOW + 1}, ProtocolError),
+    ],
+)
+def test_request_must_describe_the_batch(change: dict[str, int], error: type[Exception]) -> None:
+    data, validator = serialize(default_rows([b"a", b"b"])), LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES)
+    validator.validate(describe(data, 2), data, CONFIG, NOW)
+    with pytest.raises(error):
+        validator.validate(msgspec.structs.replace(describe(data, 2), **change), data, CONFIG, NOW)
+
+
+def test_batch_of_another_schema_is_rejected() -> None:
+    data = serialize(default_rows([b"a"]))
+    LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+    with pytest.raises(SchemaMismatch):
+        LogValidator(TYPED, "id", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+
+
+def test_null_in_a_required_column_is_rejected() -> None:
+    rows = typed_rows(1)
+    with pytest.raises(SchemaMismatch):
+        validate(pa.RecordBatch.from_arrays([pa.nulls(1, pa.int32()), *rows.columns[1:]], schema=TYPED))
+
+
+def test_compacted_topic_requires_keys() -> None:
+    rows = default_rows([b"a"], key=None)
+    validate(rows)
+    with pytest.raises(InvalidRecord):
+        validate(rows, cleanup_policy="compact")
+
+
+def test_size_limits_apply_to_records_and_to_decompressed_batches() -> None:
+    validate(default_rows([bytes(500)] * 10), max_message_bytes=600)
+    validate(default_rows([bytes(700)]))
+    with pytest.raises(RecordTooLarge):
+        validate(default_rows([bytes(700)]), max_message_bytes=600)
+    with pytest.raises(RecordTooLarge):
+        validate(default_rows([bytes(1_000_000)] * 5), "zstd")
+
+
+def test_column_of_countless_nulls_is_rejected() -> None:
+    column = pa.ListArray.from_arrays([0, 1 << 30], pa.Array.from_buffers(pa.null(), 1 << 30, [None]))
+    with pytest.raises(RecordTooLarge):
+        validate(typed_rows(1).set_column(3, TYPED.field(3), column))
+
+
+def test_columns_that_share_a_buffer_are_rejected() -> None:
+    message = encode_batch(default_rows([bytes(1000)]))
+    buffers = list(struct.iter_unpack("<qq", message.buffers))
+    shared = b"".join(struct.pack("<qq", *buffer) for buffer in [*buffers[:2], buffers[5], *buffers[3:]])
+    data = message.header.replace(message.buffers, shared) + message.body.to_pybytes()
+    with pytest.raises(CorruptRecord):
+        LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+
+
+def test_timestamp_may_be_at_most_the_configured_time_ahead() -> None:
+    validate(default_rows([b"a"], timestamp=NOW + HOUR), timestamp=NOW + HOUR)
+    late = NOW + HOUR + 1
+    rows = default_rows([b"a"], timestamp=late)
+    with pytest.raises(InvalidRecord):
+        validate(rows, timestamp=late)
+    validate(rows, timestamp=late, message_timestamp_after_max_ms=2 * HOUR)
+    validate(rows, timestamp=late, message_timestamp_type="LogAppendTime")
+
+
+def hidden_compression(rows: pa.RecordBatch, codec: str) -> bytes:
+    """Returns a message in metadata version 4 that names its codec only in custom metadata, as Arrow 0.17 did."""
+    sink = pa.BufferOutputStream()
+    options = pa.ipc.IpcWriteOptions(metadata_version=pa.ipc.MetadataVersion.V4, compression=codec)
+    with pa.ipc.new_stream(sink, rows.schema, options=options) as writer:
+        writer.write_batch(rows, custom_metadata={"ARROW:experimental_compression": codec})
+    stream = sink.getvalue().to_pybytes()
+    data = bytearray(stream[8 + struct.unpack_from("<i", stream, 4)[0] : -8])
+
+    def follow(reference: int) -> tuple[int, int]:
+        table = reference + struct.unpack_from("<I", data, reference)[0]
+        return table, table - struct.unpack_from("<i", data, table)[0]
+
+    message, vtable = follow(8)
+    _, vtable = follow(message + struct.unpack_from("<H", data, vtable + 8)[0])
+    struct.pack_into("<H", data, vtable + 10, 0)  # Remove the reference to the BodyCompression table.
+    return bytes(data)
+
+
+@pytest.mark.parametrize("codec", ["lz4", "zstd"])
+def test_compression_hidden_in_custom_metadata_is_rejected(codec: str) -> None:
+    rows = default_rows([None, *(b"value-%d" % number for number in range(111))])
+    data = hidden_compression(rows, codec)
+    assert pa.ipc.read_record_batch(pa.py_buffer(data), DEFAULT_SCHEMA).equals(rows)
+    with pytest.raises(SchemaMismatch):
+        LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 112), data, CONFIG, NOW)
+
+
+def mutate(data: bytes, rng: random.Random) -> bytes:
+    result = bytearray(data)
+    for _ in range(rng.choice([1, 1, 1, 2, 4])):
+        at = rng.randrange(len(result))
+        if rng.random() < 0.5:
+            result[at] ^= 1 << rng.randrange(8)
+        else:
+            width = rng.choice([4, 8])
+            at = min(at - at % width, len(result) - width)
+            number = rng.choice([-1, 0, 1, 2, 8, 16, 64, (1 << 31) - 1, rng.randrange(len(data))])
+            result[at : at + width] = number.to_bytes(width, "little", signed=True)
+    return bytes(result)
+
+
+SEEDS = {
+    "one record": (DEFAULT_SCHEMA, 1, "none", write_message(None, [b"value"], None, [NOW])[0]),
+    "headers": (
+        DEFAULT_SCHEMA,
+        3,
+        "none",
+        write_message([b"k", None, b""], [b"a", b"bc", None], [[("é", b"1"), ("b", None)], None, []], [NOW] * 3)[0],
+    ),
+    "pyarrow": (DEFAULT_SCHEMA, 3, "none", serialize(default_rows([b"a", None, b"ccc"]))),
+    "lz4": (DEFAULT_SCHEMA, 40, "lz4", serialize(default_rows([b"a" * 30] * 40), "lz4")),
+    "typed": (TYPED, 2, "none", serialize(typed_rows(2))),
+    "typed zstd": (TYPED, 20, "zstd", serialize(typed_rows(20), "zstd")),
+}
+
+
+@pytest.mark.parametrize("name", SEEDS)
+def test_every_accepted_mutation_can_be_consumed(name: str, soak: int) -> None:
+    """It also checks that the shape cache never changes the result."""
+    schema, count, codec, original = SEEDS[name]
+    validator, rng, outcomes = LogValidator(schema, schema.names[0], MAX_BYTES), random.Random(name), Counter()
+
+    def attempt(data: bytes) -> tuple[bytes, bytes] | type[Exception]:
+        request = describe(data, count, codec)
+        try:
+            return store(validator.validate(request, data, CONFIG, NOW), request)
+        except RayQueueError as error:
+            return type(error)
+
+    for _ in range(1500 * soak):
+        data = mutate(original, rng)
+        log_validator._shapes.clear()
+        uncached = attempt(data)
+        log_validator._shapes.clear()
+        assert isinstance(attempt(original), tuple)
+        assert attempt(data) == uncached
+        outcomes[isinstance(uncached, tuple)] += 1
+        if isinstance(uncached, tuple):
+            consume(*uncached, schema)
+    assert min(outcomes[True], outcomes[False]) > 30
+
+
+def test_repeated_shape_is_validated_without_arrow() -> None:
+    validator, calls = LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES), []
+    first, second = (write_message([key], [key * 9], None, [NOW])[0] for key in (b"a", b"b"))
+    validator.validate(describe(first, 1), first, CONFIG, NOW)
+    request = describe(second, 1)
+    sys.setprofile(lambda frame, event, _: calls.append(frame.f_code.co_name) if event == "call" else None)
+    try:
+        validator.validate(request, second, CONFIG, NOW)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) <= 5
+
+
+def replicated(*batches: ipc.LogBatch) -> tuple[bytes, bytes]:
+    entries, data = b"", b""
+    for one in batches:
+        entries += pack_entry(one.header, len(data), len(one.metadata) + len(one.body), len(one.metadata))
+        data += b"".join((one.metadata, one.body))
+    return entries, data
+
+
+def test_follower_parses_the_leaders_batches() -> None:
+    batches = [batch(0, 3), batch(3, 2, codec="zstd")]
+    parsed = parse_log_batches(*replicated(*batches))
+    assert [(one.header, one.metadata, bytes(one.body)) for one in parsed] == [
+        (one.header, one.metadata, bytes(one.body)) for one in batches
+    ]
+
+
+def test_follower_detects_every_flipped_bit_and_missing_byte() -> None:
+    entries, data = replicated(batch(0, 3), batch(3, 2))
+    second = len(replicated(batch(0, 3))[1])
+    for at in range(len(data)):
+        for broken in (data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :], data[:at]):
+            with pytest.raises(CorruptRecord) as raised:
+                parse_log_batches(entries, broken)
+            assert raised.value.offset == (0 if at < second else 3)
+    for at in range(len(entries)):
+        with pytest.raises(CorruptRecord):
+            parse_log_batches(entries[:at] + bytes([entries[at] ^ 1]) + entries[at + 1 :], data)
+
+
+def test_follower_rejects_an_unknown_batch_version() -> None:
+    with pytest.raises(UnsupportedVersion):
+        parse_log_batches(*replicated(with_version(batch(0), 2)))
