@@ -94,6 +94,7 @@ nav:
       - reference/settings.md
   - Development:
       - development/architecture.md
+      - development/protocol.md
       - development/storage-format.md
       - development/testing.md
       - development/decisions.md

@@ -1,140 +1,251 @@
-"""The replica actor: takes a slot of its broker, or stands by until one is free, and serves it.
+"""The replica actor: a process that hosts the partitions of one slot of a broker.
 
-A slot belongs to the process that holds its lock, and the lock comes free when that process ends, however it ends. A
-broker runs more processes than it has slots: those that find all locks held stand by, with everything loaded, and take
-the next lock that comes free within milliseconds, where Ray needs a second to start a process. The process that Ray
-starts in place of the dead one finds its slot taken, and stands by in turn.
-
-Some of them watch their broker besides (`hang_watch`).
+A slot belongs to the process that holds its lock. A broker runs more replica actors than it has slots. The extra ones
+stand by with everything loaded, and take over a free slot within milliseconds, where Ray needs about a second to start
+a process. The process that Ray restarts then becomes the standby.
 """
 
 from __future__ import annotations
 
+import asyncio
+import fcntl
 import logging
 import os
-import select
-import threading
-from collections.abc import Callable, Iterable
+import secrets
+from functools import partial
 from pathlib import Path
+from typing import Any
 
-from rayqueue.actors.driver import die
+import msgspec
+import pyarrow as pa
+
+from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.data_files import open_private, read_json, write_json
 from rayqueue.actors.options import BrokerOptions, ProcessReport
-from rayqueue.actors.processes.directory_lock import DirectoryLock, replica_lock
-from rayqueue.actors.processes.hang_watch import BROKER_STOPPED_AFTER, HangWatch
-from rayqueue.actors.processes.lock_holder import holder_of
-from rayqueue.actors.processes.process import prepare_process
-from rayqueue.actors.processes.progress import Progress
-from rayqueue.actors.replication.replica_host import ReplicaHost
-from rayqueue.errors import StorageError
+from rayqueue.coordination.metadata import ClusterState, Record
+from rayqueue.errors import BrokerNotAvailable, StorageError
+from rayqueue.net.addresses import nonce_path
+from rayqueue.protocol.controller import REGISTER_REPLICA_ACTOR, RegisterReplicaActor
+from rayqueue.protocol.replica import DataDirectory
+from rayqueue.replication.apis import ReplicaApis
+from rayqueue.replication.context import ReplicaContext
+from rayqueue.replication.replica_manager import ReplicaManager
+from rayqueue.storage.files import FileSystem, OsFiles
 
 log = logging.getLogger(__name__)
 
-# How often locks are looked at whose holders cannot be watched: on another host, or not yet named in the lock.
-LOOK_S = 0.5
-# A process that has ended and is not reaped can be watched, and ends at once: locks are not looked at more often.
-LOOK_AGAIN_S = 0.02
-DISK_RETRY_S = 1.0
+BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 
-class PartitionReplica:
-    """A replica actor's process. A plain class: Ray is applied in `actors.deployment.handles`.
+class ShutdownState(msgspec.Struct, frozen=True):
+    """The content of a slot's clean-shutdown file, by which the next process decides whether its start is unclean.
 
-    Args:
-        options: its broker's.
-        place: the slot it takes if that is free; from `pool_size` on: none in particular.
-        on_failure: called when this process must not go on.
+    When only the process dies, everything that it wrote stays in the page cache. Unflushed bytes can be lost only if
+    the machine restarts, the device is detached, or a write fails. A missing or unreadable file means an unclean start.
+
+    Attributes:
+        boot_id: The kernel's boot id, or "" if this system has none.
+        device: The device of the broker's directory.
+        stopped: Whether the process has flushed and closed all logs.
+        unclean: Whether bytes may have been lost and the controller does not know of it yet.
+        recovered: Whether every log has been opened since the last loss, so that no torn tail is expected any more.
+        incarnation: The last incarnation that the controller accepted. If the controller knows another one, the
+            directory is an older copy (KIP-966).
     """
 
-    def __init__(self, options: BrokerOptions, place: int, on_failure: Callable[[BaseException], None] = die) -> None:
-        prepare_process(options.logging)
-        self._options = options
-        self._place = place
-        self._on_failure = on_failure
-        self._progress = Progress("replica", options)
-        self._replica: ReplicaHost | None = None
-        self._stopping = threading.Event()
-        self._lock = threading.Lock()  # over `_replica`, against a slot that is taken while `stop` runs
-        # The first one, and those that are more than the slots: two by default, of which one may hang with the broker.
-        broker = [Path(options.directory) / "lock"] if place == 0 or place >= options.pool_size else []
-        self._watch = HangWatch(lambda: broker, BROKER_STOPPED_AFTER)
-        if broker:
-            self._watch.start()
-        threading.Thread(target=self._run, name="replica-slot", daemon=True).start()
+    boot_id: str = ""
+    device: int = 0
+    stopped: bool = False
+    unclean: bool = True
+    recovered: bool = False
+    incarnation: str = ""
 
-    def __repr__(self) -> str:
-        return f"PartitionReplica(broker {self._options.broker_id}, place {self._place}, {self._replica})"
+    def restarted(self, boot_id: str, device: int) -> ShutdownState:
+        """Returns the state of a new process that finds this one."""
+        same_page_cache = bool(boot_id) and (boot_id, device) == (self.boot_id, self.device)
+        unclean = self.unclean or not (self.stopped or same_page_cache)
+        return ShutdownState(boot_id, device, False, unclean, self.recovered and not unclean, self.incarnation)
 
-    def _run(self) -> None:
-        try:
-            taken = self._take_slot()
-            if taken is not None:
-                self._serve(*taken)
-        except BaseException as error:
-            self._on_failure(error)
 
-    def _serve(self, slot: int, lock: DirectoryLock) -> None:
-        with self._lock:
-            if self._stopping.is_set():
-                lock.release()
-                return
-            if slot != self._place:
-                log.info("takes over slot %d", slot)
-            self._replica = ReplicaHost(self._options, slot, self._on_failure, lock)
+def shutdown_file(options: BrokerOptions, slot: int) -> Path:
+    """Returns the path of a clean-shutdown file. With another pool size, the slot has other partitions and no file."""
+    return options.directory / "shutdown" / f"{options.pool_size}-{slot}.json"
 
-    def _take_slot(self) -> tuple[int, DirectoryLock] | None:
-        """The slot that is ours now, with its lock; None when `stop` came first."""
-        options = self._options
-        root = Path(options.directory)
-        locks = {slot: DirectoryLock(replica_lock(root, slot)) for slot in range(options.pool_size)}
-        if self._place in locks:  # first; another one only when somebody has it
-            locks = {self._place: locks[self._place], **locks}
-        while not self._stopping.is_set():
-            try:
-                for slot, lock in locks.items():
-                    if lock.try_acquire():
-                        return slot, lock
-            except StorageError as error:  # a full disk, a lost mount: `status` says so until it passes
-                self._progress.failed(error)
-                self._stopping.wait(DISK_RETRY_S)
-                continue
-            first = locks.get(self._place, locks[0])
-            self._progress.waiting(f"{first.path.parent} is in use by {first.holder()}", expected=True)
-            self._wait_for_end([holder.pid for lock in locks.values() if (holder := holder_of(lock.path)) is not None])
-        return None
 
-    def _wait_for_end(self, pids: Iterable[int]) -> None:
-        """Until one of these processes ends, `LOOK_S` at most: a lock may change hands otherwise."""
-        if self._stopping.wait(LOOK_AGAIN_S):
-            return
-        watched: list[int] = []
-        poll = select.poll()
-        try:
-            for pid in pids:
-                try:
-                    watched.append(os.pidfd_open(pid))
-                except (OSError, AttributeError):  # it has just ended, or this system has no such thing
-                    continue
-                poll.register(watched[-1], select.POLLIN)
-            if watched:
-                poll.poll(LOOK_S * 1000)
-            else:
-                self._stopping.wait(LOOK_S / 5)
-        finally:
-            for descriptor in watched:
-                os.close(descriptor)
+class PartitionReplica(BrokerActor):
+    """Serves one slot of a broker, or stands by until a slot is free.
 
-    def stop(self) -> None:
-        """Stops serving, closes every log cleanly, and lets go of the directory; or takes no slot any more."""
-        self._stopping.set()
-        self._watch.stop()
-        with self._lock:
-            replica = self._replica
-        if replica is not None:
-            replica.stop()
+    Args:
+        options: The broker's options.
+        number: The number of this actor. It prefers the slot with this number, if there is one.
+        files: The file system of the logs. The default is the operating system's.
+
+    Attributes:
+        slot: The slot that this process holds, or -1.
+        manager: The hosted partitions, once the process holds a slot.
+    """
+
+    def __init__(self, options: BrokerOptions, number: int, files: FileSystem | None = None, **keywords: Any) -> None:
+        super().__init__("replica", options, applies_in_background=True, allocate=pa.allocate_buffer, **keywords)
+        self.slot = -1
+        self.manager: ReplicaManager | None = None
+        self._number = number
+        self._files = files or OsFiles()
+        self._shutdown_state = ShutdownState()
+        self._pool_lock: int | None = None
+        self._serving = False
+        self._log_failed = False
+        self.start()
+
+    async def run(self) -> None:
+        options = self.options
+        self.start_supervisor()
+        slots = sorted(range(options.pool_size), key=lambda slot: slot != self._number)
+        locks = {options.replica_lock(slot): slot for slot in slots}
+        self.slot = locks[await self.acquire_lock(list(locks))]
+        state = self._shutdown_state = await self.retry(lambda: self.run_blocking(self._record_start))
+
+        context = ReplicaContext(options.broker_id, self.incarnation, options.config, self._files)
+        manager = self.manager = ReplicaManager(
+            context, str(options.directory), self.slot, self.connector, self.coordinator.call, self._on_log_failure
+        )
+        manager.unclean_start = not state.recovered
+        nonce = await self.run_blocking(self._create_nonce)
+        ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
+        await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
+
+        registration = RegisterReplicaActor(
+            broker_id=options.broker_id,
+            slot=self.slot,
+            incarnation=self.incarnation,
+            host=options.advertised_host,
+            port=self.port,
+            pool_size=options.pool_size,
+            unclean=state.unclean,
+            previous_incarnation=state.incarnation,
+        )
+        await self.register(REGISTER_REPLICA_ACTOR, registration)
+        self._update_shutdown_state(unclean=False, incarnation=self.incarnation)
+        await self.retry(lambda: self.run_blocking(self._lock_pool))
+        self._serving = True
+        self.on_metadata(self.metadata.state, [], self.metadata.index, True)
+
+    def registered_incarnation(self, state: ClusterState) -> str | None:
+        actor = state.replica_actors.get((self.options.broker_id, self.slot))
+        if actor is None or state.brokers[self.options.broker_id].pool_size != self.options.pool_size:
+            return None
+        return actor.incarnation
+
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        if self.manager is not None and self._serving:
+            self.manager.apply_metadata(state, records, is_snapshot)
+            self.manager.when_opened(partial(self._metadata_applied, self.manager, index))
+
+    def _metadata_applied(self, manager: ReplicaManager, index: int) -> None:
+        self.coordinator.report_applied(index)
+        self.set_running()
+        if manager.unclean_start and all(partition.log is not None for partition in manager.partitions.values()):
+            manager.unclean_start = False
+            self._update_shutdown_state(recovered=True)
 
     def report(self) -> ProcessReport:
-        """What this process is and how it does; never waits."""
-        replica = self._replica
-        if replica is not None:
-            return replica.report()
-        return self._progress.report()
+        report = super().report()
+        report.slot = self.slot
+        if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
+            others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
+            report.problem = problems[0] + others
+        return report
+
+    async def close(self) -> None:
+        if self.manager is not None and await self.manager.close():
+            await self._update_shutdown_state(stopped=True, recovered=True)
+        if self._pool_lock is not None:
+            os.close(self._pool_lock)
+
+    # The clean-shutdown file
+
+    def _record_start(self) -> ShutdownState:
+        """Reads how the previous process ended, and records this start before any log is written."""
+        path = shutdown_file(self.options, self.slot)
+        try:
+            previous = read_json(path, ShutdownState) or ShutdownState()
+        except StorageError as error:
+            log.warning("Treating this start as unclean: %s", error)
+            previous = ShutdownState()
+        boot_id = BOOT_ID_FILE.read_text().strip() if BOOT_ID_FILE.exists() else ""
+        state = previous.restarted(boot_id, self.options.directory.stat().st_dev)
+        _write_shutdown_file(path, state)
+        return state
+
+    def _on_log_failure(self) -> None:
+        if not self._log_failed:
+            self._log_failed = True
+            self._update_shutdown_state()
+
+    def _update_shutdown_state(self, **changes: Any) -> asyncio.Future[None]:
+        """Rewrites the file in the background. The disk pool has one thread, so the writes keep their order."""
+        if self._log_failed:
+            changes["unclean"] = True
+        state = self._shutdown_state = msgspec.structs.replace(self._shutdown_state, **changes)
+
+        def write() -> None:
+            try:
+                _write_shutdown_file(shutdown_file(self.options, self.slot), state)
+            except StorageError as error:
+                log.error("The next start may not detect lost records: %s", error)
+
+        return self.run_blocking(write)
+
+    # Other files of the slot
+
+    def _lock_pool(self) -> None:
+        """Checks that no replica actor with another pool size is running, and keeps new ones from opening logs.
+
+        The pool size determines the slot of each partition, so processes with different sizes would share logs.
+
+        Raises:
+            BrokerNotAvailable: Such a process is still running.
+        """
+        directory, pool_size = self.options.directory, self.options.pool_size
+        own = directory / "locks" / f"pool-{pool_size}"
+        try:
+            if self._pool_lock is None:
+                self._pool_lock = open_private(own, os.O_RDONLY | os.O_CREAT)
+            fcntl.flock(self._pool_lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            for path in own.parent.glob("pool-*"):
+                if path != own:
+                    with open(path) as other:
+                        fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for path in (directory / "shutdown").glob("*.json"):
+                if not path.name.startswith(f"{pool_size}-"):
+                    path.unlink(missing_ok=True)
+        except BlockingIOError:
+            raise BrokerNotAvailable("A replica actor with the previous num.replica.actors is still running.") from None
+        except OSError as error:
+            raise StorageError(f"Failed to lock {own}: {error.strerror}.") from error
+
+    def _create_nonce(self) -> str:
+        """Replaces the slot's nonce file, by which consumers on this host recognize the directory."""
+        directory, prefix = self.options.directory, f"{self.slot:02x}"
+        nonce = prefix + secrets.token_hex(15)
+        try:
+            for old in directory.glob(nonce_path("", f"{prefix}*")):
+                old.unlink()
+            os.close(open_private(nonce_path(str(directory), nonce), os.O_WRONLY | os.O_CREAT))
+        except OSError as error:
+            log.warning("Failed to create the nonce file, so consumers will not map the segments: %s", error)
+        return nonce
+
+
+def _write_shutdown_file(path: Path, state: ShutdownState) -> None:
+    """Writes the file. If the disk is full, it removes the file instead, which makes the next start unclean."""
+    try:
+        write_json(path, state)
+    except StorageError as error:
+        log.warning("The next start will be unclean: %s", error)
+        try:
+            if path.exists():
+                path.unlink()
+                OsFiles().sync_directory(str(path.parent))
+        except OSError as failure:
+            raise StorageError(f"Failed to remove {path}: {failure.strerror}.") from failure

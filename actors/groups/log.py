@@ -34,7 +34,7 @@ from rayqueue.actors.groups.places import Place
 from rayqueue.actors.groups.reading import Reading
 from rayqueue.actors.legacy import PROTOCOL_VERSION, DataChannel, Exchange, Hello, request_repair
 from rayqueue.backoff import doubled
-from rayqueue.errors import CorruptRecord, ProtocolError, RayQueueError, from_wire
+from rayqueue.errors import CorruptRecord, ProtocolError, RayQueueError, from_code
 from rayqueue.groups.records import Owner, OwnerKey, decode_record, encode_record, owner_record
 from rayqueue.protocol.replica import (
     GROUP_PRODUCER_BASE,
@@ -218,7 +218,7 @@ class ShardLog:
         exchange.send(*self._request(records, producer, 0))
         (result,) = _results(exchange)
         if result.error:
-            raise from_wire(result.error, result.message)
+            raise from_code(result.error, result.message)
         self.heard()
         return result.base_offset
 
@@ -229,7 +229,7 @@ class ShardLog:
         row, crc = encode_batch(records, now_ms)
         where, count = (place.topic_id, place.partition, place.leader_epoch), len(records)
         batch = ProduceBatch(*where, *producer, sequence, count, now_ms, now_ms, 0, crc)
-        return codec.encode(ProduceRequest(next(self._correlations), -1, [batch])), [row]
+        return codec.encode(ProduceRequest(-1, 30_000, [batch])), [row]
 
     def _connect(self, kind: str) -> Exchange:
         place = self.place

@@ -11,7 +11,7 @@ from rayqueue.actors import legacy as codec
 from rayqueue.actors.groups.batches import Latest, read_batches
 from rayqueue.actors.groups.places import Place
 from rayqueue.actors.legacy import Exchange
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, from_wire
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, from_code
 from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchRequest, FetchResponse
 
 CREDIT = 16 << 20  # bytes the log is read ahead by
@@ -68,18 +68,18 @@ class Reading:
                 self._take(part, row, latest)
 
     def _take(self, part: FetchPart, row: pa.Buffer | None, latest: Latest) -> None:
-        if part.error == OffsetOutOfRange.__name__ and part.log_start > self._position:
+        if part.error == OffsetOutOfRange.code and part.log_start > self._position:
             self._position = part.log_start
             self._subscribe(0)
             return
-        if part.error == CorruptRecord.__name__:
+        if part.error == CorruptRecord.code:
             raise CorruptRecord(part.message, offset=self._position)
         if part.error:
-            raise from_wire(part.error, part.message)
+            raise from_code(part.error, part.message)
         self._high_watermark = part.high_watermark
         if row is not None:
             self._position = read_batches(row, part.entries, latest)
-            self._exchange.send(codec.encode(FetchRequest([], [], row.size)))
+            self._exchange.send(codec.encode(FetchRequest([], [], part.cost)))
 
     def close(self) -> None:
         """Reads no further."""

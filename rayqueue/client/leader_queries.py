@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_wire
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_code
 from rayqueue.net.blocking import BlockingClient
-from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetAnswer, OffsetQuery
+from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetQuery, OffsetResult
 
 
 class Answer(Protocol):
-    """Anything that says by name what went wrong; error == "" is success."""
+    """The result for one partition. An error code of 0 means success."""
 
     @property
-    def error(self) -> str: ...
+    def error(self) -> int: ...
 
     @property
     def message(self) -> str: ...
@@ -122,7 +122,7 @@ def _by_leader(
 
 
 def _failure(answer: Answer) -> RayQueueError:
-    error = from_wire(answer.error, answer.message)
+    error = from_code(answer.error, answer.message)
     if isinstance(error, UnknownTopicOrPartition):
         # The metadata has the partition: it has moved, or is about to come up there.
         return NotLeaderOrFollower(str(error))
@@ -131,7 +131,7 @@ def _failure(answer: Answer) -> RayQueueError:
 
 def query_offsets(
     client: ClusterClient, questions: Iterable[tuple[str, int, int]], timeout_s: float | None = None
-) -> list[OffsetAnswer]:
+) -> list[OffsetResult]:
     """Offsets by time: of each (topic, partition, ms since the epoch, or EARLIEST_TIMESTAMP or LATEST_TIMESTAMP).
 
     Raises: as `ask_leaders`.
@@ -139,6 +139,6 @@ def query_offsets(
     return ask_leaders(client, [Question(*one) for one in questions], _ask_offsets, timeout_s)
 
 
-def _ask_offsets(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
+def _ask_offsets(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetResult]:
     queries = [OffsetQuery(one.topic_id, one.partition, one.query) for one in questions]
-    return channel.call(LIST_OFFSETS, ListOffsetsRequest(queries), timeout_s).answers
+    return channel.call(LIST_OFFSETS, ListOffsetsRequest(queries), timeout_s).results

@@ -112,10 +112,24 @@ BROKER_SETTINGS = table(
         "Time that a follower may lag before it is removed from the in-sync replicas, in milliseconds.",
     ),
     Setting(
+        "replica.socket.timeout.ms",
+        2_500,
+        integer(100),
+        "Time that a follower may send nothing while records wait for it before it is removed from the in-sync "
+        "replicas, in milliseconds.",
+    ),
+    Setting(
+        "log.io.timeout.ms",
+        15_000,
+        integer(100),
+        "Time that an fsync or another background disk operation may take before the leader hands the partition to "
+        "another in-sync replica, in milliseconds.",
+    ),
+    Setting(
         "replica.fetch.backoff.ms",
         100,
         integer(1),
-        "Time that a follower waits before it retries a failed request to the leader, in milliseconds.",
+        "Maximum time that a follower waits before it retries a failed request to the leader, in milliseconds.",
     ),
     Setting(
         "auto.leader.rebalance.enable",
@@ -204,6 +218,8 @@ class BrokerConfig:
     fetch_max_bytes: int
     producer_id_expiration_ms: int
     replica_lag_time_max_ms: int
+    replica_socket_timeout_ms: int
+    log_io_timeout_ms: int
     replica_fetch_backoff_ms: int
     auto_leader_rebalance_enable: bool
     leader_imbalance_check_interval_seconds: int

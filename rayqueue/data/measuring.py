@@ -14,7 +14,7 @@ from rayqueue.data.reading import OnMissing, check_held
 from rayqueue.data.splitting import Measured
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.net.blocking import BlockingClient
-from rayqueue.protocol.replica import MEASURE, MeasureAnswer, MeasureQuery, MeasureRequest
+from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest, MeasureResult
 
 # Places to cut of a whole range: tasks differ in size by no more than that; 24 bytes each.
 CUTS = 8192
@@ -49,9 +49,9 @@ def measure(
     slices = list(wanted)
     cuts = max(CUTS_MIN, CUTS // max(1, len(slices)))
 
-    def ask(channel: BlockingClient, questions: Sequence[Question], left_s: float) -> list[MeasureAnswer]:
+    def ask(channel: BlockingClient, questions: Sequence[Question], left_s: float) -> list[MeasureResult]:
         queries = [MeasureQuery(one.topic_id, one.partition, *one.query) for one in questions]
-        return channel.call(MEASURE, MeasureRequest(queries, cuts), left_s).answers
+        return channel.call(MEASURE, MeasureRequest(queries, cuts), left_s).results
 
     questions = [Question(wanted.topic, partition, (start, end)) for partition, start, end in slices]
     answers = ask_leaders(client, questions, ask, timeout_s)

@@ -41,8 +41,8 @@ from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import (
     DESCRIBE_PRODUCERS,
     DescribeProducersRequest,
-    ProducerAnswer,
     ProducerQuery,
+    ProducerResult,
 )
 
 log = logging.getLogger("rayqueue.data")
@@ -175,7 +175,7 @@ def write_rows(target: WriteTarget, producer_id: int, rows: Rows, partition: int
 
 def describe_producer(
     client: ClusterClient, target: WriteTarget, producer_id: int, timeout_s: float
-) -> dict[int, ProducerAnswer]:
+) -> dict[int, ProducerResult]:
     """By partition, how many rows of a producer it has taken, all of them committed.
 
     Raises:
@@ -187,10 +187,10 @@ def describe_producer(
     return dict(enumerate(ask_leaders(client, questions, _ask_producers, timeout_s)))
 
 
-def _ask_producers(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[ProducerAnswer]:
+def _ask_producers(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[ProducerResult]:
     queries = [ProducerQuery(q.topic_id, q.partition, q.query) for q in questions]
     request = DescribeProducersRequest(queries)
-    return channel.call(DESCRIBE_PRODUCERS, request, timeout_s).answers
+    return channel.call(DESCRIBE_PRODUCERS, request, timeout_s).results
 
 
 def _check_topic(target: WriteTarget, info: TopicInfo) -> None:

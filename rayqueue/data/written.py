@@ -12,7 +12,7 @@ from rayqueue.data.topic_range import Interval, TopicRange
 from rayqueue.data.write_ids import producers_of
 from rayqueue.net.blocking import BlockingClient
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import FIND_WRITTEN, FindWrittenRequest, WrittenAnswer, WrittenQuery
+from rayqueue.protocol.replica import FIND_WRITTEN, FindWrittenRequest, WrittenQuery, WrittenResult
 
 
 class TopicWrite(NamedTuple):
@@ -75,6 +75,6 @@ def find_written(
     return TopicRange(info.name, found, info.topic_id.hex())
 
 
-def _ask_written(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[WrittenAnswer]:
+def _ask_written(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[WrittenResult]:
     queries = [WrittenQuery(q.topic_id, q.partition, *q.query) for q in questions]
-    return channel.call(FIND_WRITTEN, FindWrittenRequest(queries), timeout_s).answers
+    return channel.call(FIND_WRITTEN, FindWrittenRequest(queries), timeout_s).results

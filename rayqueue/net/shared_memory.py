@@ -1,10 +1,8 @@
-"""Memory that a producer and a server on one host share: large batches go through it, and past the socket.
+"""Memory through which a producer passes large batches to a server on the same host.
 
-The server makes it when both ends of a new connection have the same address. It seals the memory, so that nobody can
-shorten it under a reader (reading a page that is gone is a SIGBUS). Its welcome says where the memory is: a descriptor
-of the server's, which the client opens through /proc. That needs the same user and the same process namespace; without
-them the client sends everything through the socket. Only the client decides which bytes are in use; the server only
-reads, and is done with reading when it answers.
+The server creates the memory and seals its size, because reading a page that was cut off would raise SIGBUS. The
+producer opens it through `/proc`, which requires the same user and process namespace. Otherwise it uses the socket. The
+producer alone manages the space, and keeps a batch in place until the server has responded.
 """
 
 from __future__ import annotations
@@ -21,144 +19,144 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from rayqueue.errors import ProtocolError
+from rayqueue.net.framing import Buffer
 from rayqueue.protocol.replica import ProduceBatch, SharedMemory
 
-SIZE = 16 << 20  # what a connection may use; only pages that are used take memory
-BATCH_BYTES_MIN = 32 * 1024  # below, a copy through the socket is as cheap
+SIZE = 16 << 20  # The size for each connection. Only pages that are written use memory.
+BATCH_BYTES_MIN = 32 * 1024  # For smaller batches, the socket is as fast.
 _ALIGNMENT = 64
-_PREFIX = "rayqueue-"
+_NAME_PREFIX = "rayqueue-"
 
 
 class ServerMemory:
-    """The server's end: reads what the client has put there.
+    """The server's end of the shared memory.
 
     Attributes:
-        offer: what the client is told.
+        offer: The description that the producer needs to open the memory.
 
     Raises:
-        OSError: there is no such memory on this system.
+        OSError: This system has no sealed memory files.
     """
 
     def __init__(self, size: int = SIZE) -> None:
         if not (hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")):
-            raise OSError("no memory can be shared here")
-        name = _PREFIX + secrets.token_hex(16)
+            raise OSError("This system has no sealed memory files.")
+        name = _NAME_PREFIX + secrets.token_hex(16)
         self._fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(self._fd, size)
             fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-            self._data = pa.py_buffer(mmap.mmap(self._fd, size, mmap.MAP_SHARED, mmap.PROT_READ))
+            self._memory = memoryview(mmap.mmap(self._fd, size, mmap.MAP_SHARED, mmap.PROT_READ))
         except BaseException:
             os.close(self._fd)
             raise
         self.offer = SharedMemory(os.getpid(), self._fd, size, name)
 
-    def rows(self, batches: Sequence[ProduceBatch], sent: Sequence[pa.Buffer]) -> list[pa.Buffer]:
-        """The batches' rows: where they say they lie, else the next of those that were sent.
+    def copy_batches(self, batches: Sequence[ProduceBatch], buffers: Sequence[Buffer]) -> list[Buffer]:
+        """Returns the data of each batch, either from the shared memory or from the frame's buffers.
+
+        Shared data is copied, because the producer could change it between the validation and the write.
 
         Raises:
-            ProtocolError: there is no such place, the rows have more bytes than there are, or what was sent is not what
-                is missing.
+            ProtocolError: A batch lies outside the memory, or the buffers do not match the other batches.
         """
-        if sum(batch.size for batch in batches) > self._data.size:
-            raise ProtocolError(f"rows in shared memory cannot be more than its {self._data.size} bytes")
-        if sum(not batch.size for batch in batches) != len(sent):
-            raise ProtocolError("a ProduceRequest has a row for each batch whose row is not in shared memory")
-        others = iter(sent)
-        return [self._row(batch) if batch.size else next(others) for batch in batches]
+        if sum(max(batch.size, 0) for batch in batches) > len(self._memory):
+            raise ProtocolError(f"The batches of a request exceed the {len(self._memory)} bytes of shared memory.")
+        if sum(not batch.size for batch in batches) != len(buffers):
+            raise ProtocolError("A produce request needs one buffer for each batch that is not in shared memory.")
+        in_frame = iter(buffers)
+        return [self._copy(batch.position, batch.size) if batch.size else next(in_frame) for batch in batches]
 
-    def _row(self, batch: ProduceBatch) -> pa.Buffer:
-        position, size = batch.position, batch.size
-        if size < 0 or position % 8 or not 0 <= position <= self._data.size - size:
-            raise ProtocolError(f"{size} bytes at {position} do not lie in the {self._data.size} that are shared")
-        return self._data.slice(position, size)
+    def _copy(self, position: int, size: int) -> memoryview:
+        if size < 0 or not 0 <= position <= len(self._memory) - size:
+            raise ProtocolError(f"The {size} bytes at position {position} are outside the shared memory.")
+        copy = memoryview(pa.allocate_buffer(size)).cast("B")
+        copy[:] = self._memory[position : position + size]
+        return copy
 
     def close(self) -> None:
-        """Gives the descriptor back; the memory goes when nobody uses it."""
+        """Closes the file descriptor. The memory is freed when neither side maps it."""
         os.close(self._fd)
 
 
-class _Space:
-    """A piece in use, until the last buffer over it is gone."""
+class _Allocation:
+    """A range of the memory that is in use until the last buffer that refers to it has been collected."""
 
-    __slots__ = ("_freed", "_memory", "_place")
+    __slots__ = ("_freed", "_memory", "_range")
 
-    def __init__(self, memory: mmap.mmap, place: tuple[int, int], freed: deque[tuple[int, int]]) -> None:
+    def __init__(self, memory: mmap.mmap, used_range: tuple[int, int], freed: deque[tuple[int, int]]) -> None:
         self._memory = memory
-        self._place = place
+        self._range = used_range
         self._freed = freed
 
     def __del__(self) -> None:
-        # Runs on any thread, at any time, perhaps in the middle of `write`: so it may do nothing but this.
-        self._freed.append(self._place)
+        # This can run on any thread and in the middle of `write`, so it must not touch anything else.
+        self._freed.append(self._range)
 
 
 def _check_name(path: str, offer: SharedMemory) -> None:
-    """The name is random, so only the server's memory has it."""
-    if not offer.name.startswith(_PREFIX) or os.readlink(path) != f"/memfd:{offer.name} (deleted)":
-        raise ValueError("another file has this number here")
+    if not offer.name.startswith(_NAME_PREFIX) or os.readlink(path) != f"/memfd:{offer.name} (deleted)":
+        raise ValueError(f"{path} is not the server's shared memory.")
 
 
 class ClientMemory:
-    """The client's end. `write` is one thread's at a time.
-
-    Args:
-        offer: what the server said.
+    """The producer's end of the shared memory. Only one thread at a time may call `write`.
 
     Raises:
-        OSError: it cannot be reached from here; ValueError: what is there is not it.
+        OSError: This process cannot access the memory.
+        ValueError: The offer names something other than a server's shared memory.
     """
 
     def __init__(self, offer: SharedMemory) -> None:
         path = f"/proc/{offer.pid}/fd/{offer.fd}"
-        _check_name(path, offer)  # before: what is opened may be anything, if another process has this number here
+        _check_name(path, offer)  # The offer must not make this process open an arbitrary file.
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             _check_name(f"/proc/self/fd/{fd}", offer)
             if os.fstat(fd).st_size != offer.size:
-                raise ValueError("the server's memory has another size than it says")
+                raise ValueError("The shared memory does not have the offered size.")
             self._memory = mmap.mmap(fd, offer.size)
         finally:
             os.close(fd)
         self._view = memoryview(self._memory)
-        self._begin = pa.py_buffer(self._memory).address
+        self._address = pa.py_buffer(self._memory).address
         self._size = offer.size
-        self._used: list[tuple[int, int]] = []  # (start, end), ascending
+        self._used: list[tuple[int, int]] = []  # The start and end of each allocation, in ascending order.
         self._freed: deque[tuple[int, int]] = deque()
 
     def write(self, batch: pa.RecordBatch) -> pa.Buffer | None:
-        """The IPC message of a batch, written to where the server sees it; None when there is no room.
+        """Serializes a batch into the memory, and returns its IPC message, or None if there is no room.
 
-        The room is free again when the buffer that is returned, and all that share it, are gone.
+        The space is reused once the returned buffer and all its slices have been collected.
         """
-        schema_size = batch.schema.serialize().size  # the writer begins with it
+        schema_size = batch.schema.serialize().size  # The stream writer starts with the schema.
         size = pa.ipc.get_record_batch_size(batch)
-        start = self._find(schema_size + size)
+        start = self._allocate(schema_size + size)
         if start < 0:
             return None
         end = start + schema_size + size
         insort(self._used, (start, end))
-        space = _Space(self._memory, (start, end), self._freed)
+        allocation = _Allocation(self._memory, (start, end), self._freed)
         with pa.FixedSizeBufferWriter(pa.py_buffer(self._view[start:end])) as sink:
-            pa.ipc.new_stream(sink, batch.schema).write_batch(batch)  # and no end of stream
-        return pa.foreign_buffer(self._begin + start + schema_size, size, space)
+            pa.ipc.new_stream(sink, batch.schema).write_batch(batch)
+        return pa.foreign_buffer(self._address + start + schema_size, size, allocation)
 
-    def _find(self, size: int) -> int:
-        """The lowest place with so much room, for the lowest pages are warm; -1 if there is none."""
+    def _allocate(self, size: int) -> int:
+        """Returns the lowest position with enough room, because the lowest pages are in the cache, or -1."""
         with contextlib.suppress(IndexError):
             while True:
                 self._used.remove(self._freed.popleft())
         start = 0
-        for begin, end in self._used:
-            if begin - start >= size:
+        for used_start, used_end in self._used:
+            if used_start - start >= size:
                 return start
-            start = -(-end // _ALIGNMENT) * _ALIGNMENT
+            start = -(-used_end // _ALIGNMENT) * _ALIGNMENT
         return start if self._size - start >= size else -1
 
-    def refer(self, batch: ProduceBatch, row: pa.Buffer) -> bool:
-        """Has the batch say where its row lies; False for a row that does not lie in this memory."""
-        position = row.address - self._begin
+    def refer(self, batch: ProduceBatch, message: pa.Buffer) -> bool:
+        """Sets the position and size of a batch, and returns True, if its message is in this memory."""
+        position = message.address - self._address
         if not 0 <= position < self._size:
             return False
-        batch.position, batch.size = position, row.size
+        batch.position, batch.size = position, message.size
         return True

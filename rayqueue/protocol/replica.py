@@ -1,4 +1,7 @@
-"""The RPCs of replica actors."""
+"""The RPCs of replica actors: producing, fetching, replication, and queries about logs.
+
+A result for one partition has an `error` code, which is 0 on success, and a `message` that explains the error.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +11,37 @@ import msgspec
 
 from rayqueue.protocol.api import Api, Empty
 
-# Producer ids from here on are of group coordinators: of the owners of the shards of the topic of groups.
+# Producer ids from here on belong to group coordinators.
 GROUP_PRODUCER_BASE = 1 << 62
-# From here up to those: of writers whose id follows from their work, so that who does it again has the same.
+# Producer ids from here up to GROUP_PRODUCER_BASE are derived from a Ray Data task, so a retried task has the same id.
 WRITER_PRODUCER_BASE = 1 << 61
 
+# Special values of `OffsetQuery.timestamp`, as in Kafka.
+LATEST_TIMESTAMP = -1
+EARLIEST_TIMESTAMP = -2
+
+# The subscription id in the response to an empty `FetchRequest`.
+PING = 0
+
+# The decoder rejects numbers that do not fit into the stored batch header.
 Int16 = Annotated[int, msgspec.Meta(ge=-1, le=2**15 - 1)]
 Int32 = Annotated[int, msgspec.Meta(ge=-1, le=2**31 - 1)]
 Int64 = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
 UInt16 = Annotated[int, msgspec.Meta(ge=0, le=2**16 - 1)]
 UInt32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
 
+# Producing
+
 
 class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
-    """One batch for one partition; its IPC message is the row of the same index. Numbers outside of what the log's
-    header holds are refused when they are decoded.
+    """Describes one record batch for one partition. The batch itself is an Arrow IPC message in the frame's buffers.
 
     Attributes:
-        crc: CRC32C of the message's body, continued over its header (`ipc.wire_crc`).
-        attributes: compression bits.
-        position, size: where the message lies in the connection's shared memory, bytes; size 0: it is among the rows.
+        leader_epoch: The latest leader epoch that the producer knows, or -1.
+        attributes: The compression bits of the batch header.
+        crc: The CRC32C of the message's body, continued over its metadata.
+        position: The position of the message in the connection's shared memory, in bytes.
+        size: The size of the message in the shared memory, or 0 if the message is in the frame.
     """
 
     topic_id: bytes
@@ -45,37 +59,68 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     size: Int64 = 0
 
 
-class ProduceRequest(msgspec.Struct, array_like=True):
-    """Batches to append. Answers come in the order of requests; acks=0 gets none."""
+class ProduceRequest(msgspec.Struct, array_like=True, gc=False):
+    """Appends batches. The responses on one connection keep the order of the requests.
 
-    correlation: int
-    acks: int  # 0, 1, or -1 for all
+    Attributes:
+        acks: 0 for no response, 1 to wait for the leader, or -1 to wait for all in-sync replicas.
+        timeout_ms: The time after which the leader stops waiting and responds with `RequestTimeout`.
+    """
+
+    acks: int
+    timeout_ms: Int32
     batches: list[ProduceBatch]
 
 
 class ProduceResult(msgspec.Struct, array_like=True, gc=False):
-    """What became of a batch: its offset, or an error by name (`error == ""`: appended)."""
+    """The outcome for one batch.
+
+    Attributes:
+        base_offset: The offset of the first record, or -1 after an error.
+        timestamp: The append time if the topic uses `LogAppendTime`, or -1.
+    """
 
     base_offset: int
-    timestamp: int  # the append time where the topic's timestamps are LogAppendTime, else -1
-    error: str = ""
+    timestamp: int
+    error: int = 0
     message: str = ""
 
 
-class ProduceResponse(msgspec.Struct, array_like=True):
-    correlation: int
+class ProduceResponse(msgspec.Struct, array_like=True, gc=False):
+    """Has one result for each batch of the request."""
+
     results: list[ProduceResult]
 
 
-class FetchPartition(msgspec.Struct, array_like=True):
-    """Starts a subscription.
+class SharedMemory(msgspec.Struct, array_like=True):
+    """Memory of the server into which a producer on the same host can write batches.
 
     Attributes:
-        subscription: chosen by the client, unique on the stream; a seek is a new subscription.
-        offset: where to start.
-        leader_epoch: the newest epoch the client has seen for the partition, or -1.
-        mapped: True: only watermarks are sent, the client maps the segments itself; a follower in sync does that too.
-        end: batches that begin there or later are not wanted; -1: all are.
+        pid: The server's process id.
+        fd: The file descriptor of the memory in that process.
+        size: The size in bytes.
+        name: The random name of the memory, by which the producer verifies the descriptor.
+    """
+
+    pid: int
+    fd: int
+    size: int
+    name: str
+
+
+# Fetching
+
+
+class FetchPartition(msgspec.Struct, array_like=True):
+    """Subscribes a consumer to a partition.
+
+    Attributes:
+        subscription: A positive id that is unique on the connection. A seek starts a new subscription.
+        offset: The first offset to send.
+        leader_epoch: The latest leader epoch that the consumer knows, or -1.
+        mapped: Whether the consumer maps the segment files and only needs the watermarks. An in-sync follower also
+            accepts such a subscription (KIP-392).
+        end: The consumer wants no batch that starts at or after this offset. It is -1 for no limit.
     """
 
     subscription: int
@@ -88,24 +133,27 @@ class FetchPartition(msgspec.Struct, array_like=True):
 
 
 class FetchRequest(msgspec.Struct, array_like=True):
-    """Changes a fetch stream: subscriptions to start, to end, and bytes of credit to add. One that changes nothing asks
-    whether the server lives, and is answered by a part of `PING`."""
+    """Updates the connection's fetch session. The response to an empty request is a part for the subscription `PING`.
+
+    Attributes:
+        add: The subscriptions to start.
+        remove: The ids of the subscriptions to end.
+        credit: The number of additional bytes that the server may send, counted after decompression.
+    """
 
     add: list[FetchPartition]
     remove: list[int]
     credit: int
 
 
-PING = 0  # a subscription that nobody has
-
-
-class FetchPart(msgspec.Struct, array_like=True):
-    """News of one subscription.
+class FetchPart(msgspec.Struct, array_like=True, gc=False):
+    """The new batches and watermarks of one subscription. An error ends the subscription.
 
     Attributes:
-        entries: index entries (`index_entries.ENTRY` bytes) of the batches in this part's row; empty: no row data.
-        path, generation: mapped subscriptions: the replica's directory and the generation of its segments.
-        error, message: the subscription has ended with this error.
+        entries: The index entries of the batches, or empty if the part has no batches.
+        path: The directory of the log, for a mapped subscription.
+        generation: A number that changes when existing bytes of the log are replaced, for a mapped subscription.
+        cost: The credit that the batches have used, in bytes.
     """
 
     subscription: int
@@ -115,42 +163,60 @@ class FetchPart(msgspec.Struct, array_like=True):
     entries: bytes = b""
     path: str = ""
     generation: int = 0
-    error: str = ""
+    error: int = 0
     message: str = ""
+    cost: int = 0
 
 
-class FetchResponse(msgspec.Struct, array_like=True):
-    """Parts; row i of the record batch beside it (when there is one) is the data of part i."""
+class FetchResponse(msgspec.Struct, array_like=True, gc=False):
+    """The parts with batches come first. Buffer i of the frame holds the batches of part i."""
 
     parts: list[FetchPart]
 
 
-ANYWHERE = 2**63 - 1  # FollowPart.damaged_below
+class DataDirectory(msgspec.Struct, array_like=True):
+    """The directory of a broker. A consumer that finds the nonce file in it can map the broker's segments."""
+
+    path: str
+    nonce: str
 
 
-class FollowHello(msgspec.Struct, array_like=True):
-    """First message of a follower's process on a follow exchange: who it is.
+class VerifyBatchRequest(msgspec.Struct, array_like=True):
+    """Reports that the batch at an offset arrived corrupt, so that the replica checks its copy.
+
+    The response is empty if the copy is valid. Otherwise the error is `NotLeaderOrFollower` if another replica takes
+    over, or `CorruptRecord` if this is the only copy.
+    """
+
+    topic_id: bytes
+    partition: int
+    offset: int
+
+
+# Replication
+
+
+class FollowerIdentity(msgspec.Struct, array_like=True):
+    """Identifies the follower of a replication session.
 
     Attributes:
-        number: of its streams to this leader, rising: what still comes on an older one is no news.
-        reads_files: it is on the leader's host, and reads large batches from its file (`FollowPart.file`).
+        session_number: A number that increases with each connection of the process. The leader ignores subscriptions
+            that arrive late on an older connection.
     """
 
     broker_id: int
-    slot: int
     incarnation: str
-    number: int = 0
-    reads_files: bool = False
+    session_number: int
 
 
-class FollowPartition(msgspec.Struct, array_like=True):
-    """Asks to be fed.
+class ReplicatePartition(msgspec.Struct, array_like=True):
+    """Subscribes a follower to a partition.
 
     Attributes:
-        subscription: chosen by the follower, never used again on the stream.
-        leader_epoch: under which it follows.
-        offset, last_epoch: where its log ends, and of which leader epoch its last batch is, also where that is
-            deleted; -1: not known.
+        subscription: An id that is never reused on the connection.
+        leader_epoch: The leader epoch in which the replica follows.
+        offset: The end of the follower's log.
+        last_epoch: The leader epoch of the follower's last batch, even if that batch was deleted, or -1.
     """
 
     subscription: int
@@ -161,71 +227,81 @@ class FollowPartition(msgspec.Struct, array_like=True):
     last_epoch: int
 
 
-class FollowAck(msgspec.Struct, array_like=True, gc=False):
-    """The follower holds everything below `end`, as durably as the topic asks. watched: consumers wait there, so that
-    it wants to hear of the high watermark at once; else with the next batch, or soon. log_start: what is below it the
-    follower has deleted."""
-
-    subscription: int
-    leader_epoch: int
-    end: int
-    watched: bool = False
-    log_start: int = 0
-
-
-class FollowRequest(msgspec.Struct, array_like=True):
-    """Changes a follow stream: what to begin and to end, what is held, and bytes of credit to add."""
-
-    add: list[FollowPartition]
-    remove: list[int]
-    acks: list[FollowAck]
-    credit: int
-
-
-class FollowPart(msgspec.Struct, array_like=True):
-    """News of one subscription.
+class ReplicaAck(msgspec.Struct, array_like=True, gc=False):
+    """Reports the progress of a follower.
 
     Attributes:
-        entries: index entries of the batches in this part's row; empty: no row data.
-        file: has no row: the batches stand in this file of the leader's, where their entries say.
-        log_end: of the leader.
-        error: the subscription has ended with this error; "OffsetOutOfRange" with log_start and log_end.
-        epoch, end: when epoch is not -1 the subscription has ended, because the logs diverge: of the epochs up to the
-            follower's last the leader's latest is `epoch`, and ends at `end`.
-        producers: when the follower's log has to begin anew: what the leader knows of them below where that is
-            (`replication.producer_state`); empty: not told.
-        damaged_below: the leader's log may lack records below this offset; anywhere, if it does not say.
+        end_offset: The follower holds all records below this offset, as durably as the topic requires.
+        start_offset: The follower has deleted all records below this offset.
+        has_consumers: Whether consumers read from the follower, so that it needs each new high watermark immediately.
     """
 
     subscription: int
-    leader_epoch: int
-    high_watermark: int
-    log_start: int
-    log_end: int
-    entries: bytes = b""
-    error: str = ""
-    epoch: int = -1
-    end: int = -1
+    end_offset: int
+    start_offset: int
+    has_consumers: bool
+
+
+class ReplicateRequest(msgspec.Struct, array_like=True, gc=False):
+    """Updates the connection's replication session. Only the first request has a `follower`."""
+
+    add: list[ReplicatePartition]
+    remove: list[int]
+    acks: list[ReplicaAck]
+    credit: int
+    follower: FollowerIdentity | None = None
+
+
+class Divergence(msgspec.Struct, array_like=True):
+    """Explains why the leader's log does not continue the follower's log (KIP-279, KIP-595).
+
+    Attributes:
+        epoch: The latest epoch in the leader's log that is not above the follower's last epoch. If it is -1, the logs
+            have nothing in common, and the follower must empty its log.
+        offset: The offset at which `epoch` ends in the leader's log, or at which the emptied log must start.
+        producers: For an emptied log, a snapshot of the producer states below `offset`.
+    """
+
+    epoch: int
+    offset: int
     producers: bytes = b""
-    file: str = ""
-    damaged_below: int = ANYWHERE
 
 
-class FollowResponse(msgspec.Struct, array_like=True):
-    """Parts; row i beside it is the data of part i. Parts without a row come last."""
+class ReplicatePart(msgspec.Struct, array_like=True, gc=False):
+    """The new batches and offsets of one subscription. An error or a divergence ends the subscription.
 
-    parts: list[FollowPart]
+    Attributes:
+        tombstone_horizon: The leader's log may lack tombstones below this offset.
+        entries: The index entries of the batches, or empty if the part has no batches.
+        cost: The credit that the batches have used, in bytes.
+    """
+
+    subscription: int
+    high_watermark: int = -1
+    log_start: int = -1
+    tombstone_horizon: int = 0
+    entries: bytes = b""
+    cost: int = 0
+    divergence: Divergence | None = None
+    error: int = 0
+    message: str = ""
 
 
-# OffsetQuery.timestamp
-LATEST_TIMESTAMP = -1
-EARLIEST_TIMESTAMP = -2
+class ReplicateResponse(msgspec.Struct, array_like=True, gc=False):
+    """The parts with batches come first. Buffer i of the frame holds the batches of part i."""
+
+    parts: list[ReplicatePart]
+
+
+# Queries. Each response has one result for each query of its request.
 
 
 class OffsetQuery(msgspec.Struct, array_like=True):
-    """Attributes:
-    timestamp: EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, or ms: the first record at or after it.
-    leader_epoch: the newest that the client has seen, or -1: who led before is not to answer.
+    """Looks up the first record at or after a timestamp, or `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`.
+
+    Attributes:
+        leader_epoch: The latest leader epoch that the client knows, or -1. A leader of an older epoch rejects the
+            query.
     """
 
     topic_id: bytes
@@ -238,21 +314,21 @@ class ListOffsetsRequest(msgspec.Struct, array_like=True):
     queries: list[OffsetQuery]
 
 
-class OffsetAnswer(msgspec.Struct, array_like=True):
-    """Attributes: offset: -1 when no record is that new; timestamp: the record's, or -1."""
+class OffsetResult(msgspec.Struct, array_like=True):
+    """An offset and the timestamp of its record. Either is -1 if there is none."""
 
-    offset: int
-    timestamp: int
-    error: str = ""
+    offset: int = -1
+    timestamp: int = -1
+    error: int = 0
     message: str = ""
 
 
 class ListOffsetsResponse(msgspec.Struct, array_like=True):
-    answers: list[OffsetAnswer]
+    results: list[OffsetResult]
 
 
-class TruncateQuery(msgspec.Struct, array_like=True):
-    """Delete records before `offset`."""
+class DeleteRecordsQuery(msgspec.Struct, array_like=True):
+    """Deletes the records below an offset (KIP-107). The result is the new log start offset."""
 
     topic_id: bytes
     partition: int
@@ -260,11 +336,11 @@ class TruncateQuery(msgspec.Struct, array_like=True):
 
 
 class DeleteRecordsRequest(msgspec.Struct, array_like=True):
-    queries: list[TruncateQuery]
+    queries: list[DeleteRecordsQuery]
 
 
 class MeasureQuery(msgspec.Struct, array_like=True):
-    """Attributes: start, end: offsets [start, end), cut off where the log begins and at the high watermark."""
+    """Measures the committed records from `start` up to but excluding `end`."""
 
     topic_id: bytes
     partition: int
@@ -273,33 +349,38 @@ class MeasureQuery(msgspec.Struct, array_like=True):
 
 
 class MeasureRequest(msgspec.Struct, array_like=True):
-    """Attributes: cuts: how many places to cut are wanted of each, at most about."""
-
-    queries: list[MeasureQuery]
-    cuts: int
-
-
-class MeasureAnswer(msgspec.Struct, array_like=True):
     """Attributes:
-    offsets, records, sizes: places between batches, and the records and bytes before them: `storage.measuring.Marks`.
-        One alone: there is nothing.
-    widths: bytes that a record takes in memory in each column of the log, as in the first batch.
+    splits: The approximate number of split points that are wanted for each query.
     """
 
-    offsets: list[int]
-    records: list[int]
-    sizes: list[int]
+    queries: list[MeasureQuery]
+    splits: int
+
+
+class MeasureResult(msgspec.Struct, array_like=True):
+    """The points at which a range can be split. An empty range has one point.
+
+    Attributes:
+        offsets: Offsets at batch boundaries, in ascending order.
+        records: The number of records before each offset.
+        sizes: The number of stored bytes before each offset.
+        widths: The bytes per record that each column of the first batch takes in memory.
+    """
+
+    offsets: list[int] = []
+    records: list[int] = []
+    sizes: list[int] = []
     widths: list[float] = []
-    error: str = ""
+    error: int = 0
     message: str = ""
 
 
 class MeasureResponse(msgspec.Struct, array_like=True):
-    answers: list[MeasureAnswer]
+    results: list[MeasureResult]
 
 
 class ProducerQuery(msgspec.Struct, array_like=True):
-    """How far a producer has come in a partition?"""
+    """Looks up the progress of one producer in one partition (compare KIP-664)."""
 
     topic_id: bytes
     partition: int
@@ -310,22 +391,26 @@ class DescribeProducersRequest(msgspec.Struct, array_like=True):
     queries: list[ProducerQuery]
 
 
-class ProducerAnswer(msgspec.Struct, array_like=True):
-    """Attributes: next_sequence: all below it is committed; 0: the log does not know the producer. deleted: nothing of
-    it is left. NotEnoughReplicas: what the log has of the producer is not committed yet."""
+class ProducerResult(msgspec.Struct, array_like=True):
+    """The progress of a producer. The error is `NotEnoughReplicas` while its last batch is not committed.
 
-    next_sequence: int
-    error: str = ""
+    Attributes:
+        next_sequence: All sequence numbers below this one are committed. It is 0 for an unknown producer.
+        deleted: Whether all records of the producer have been deleted.
+    """
+
+    next_sequence: int = 0
+    error: int = 0
     message: str = ""
     deleted: bool = False
 
 
 class DescribeProducersResponse(msgspec.Struct, array_like=True):
-    answers: list[ProducerAnswer]
+    results: list[ProducerResult]
 
 
 class WrittenQuery(msgspec.Struct, array_like=True):
-    """Where are the records of producers `first` to `last` (both included), from `offset` on?"""
+    """Finds the records from `offset` on that the producers with the ids `first` to `last`, inclusive, have written."""
 
     topic_id: bytes
     partition: int
@@ -338,57 +423,29 @@ class FindWrittenRequest(msgspec.Struct, array_like=True):
     queries: list[WrittenQuery]
 
 
-class WrittenAnswer(msgspec.Struct, array_like=True):
+class WrittenResult(msgspec.Struct, array_like=True):
     """Attributes:
-    intervals: committed offsets [start, end), ascending.
-    next_offset: the log was looked at up to here: ask again from there on; -1: up to the high watermark.
+    intervals: Ascending ranges of committed offsets. The end of each range is exclusive.
+    next_offset: The offset at which the client must continue the search, or -1 if the search is complete.
     """
 
-    intervals: list[tuple[int, int]]
+    intervals: list[tuple[int, int]] = []
     next_offset: int = -1
-    error: str = ""
+    error: int = 0
     message: str = ""
 
 
 class FindWrittenResponse(msgspec.Struct, array_like=True):
-    answers: list[WrittenAnswer]
-
-
-class RepairRequest(msgspec.Struct, array_like=True):
-    """A replica, leader or follower, is to check the batches from `offset` on, and to repair them."""
-
-    topic_id: bytes
-    partition: int
-    offset: int
-
-
-class CheckedLog(msgspec.Struct, array_like=True):
-    """Attributes: next_offset: the log is sound, or deleted, from the offset asked for up to here; that very offset:
-    the log ends there, or before. lacks_records: it is known to have a hole."""
-
-    log_start: int
-    next_offset: int
-    lacks_records: bool
-
-
-class ReadBatchRequest(msgspec.Struct, array_like=True):
-    """Replica to replica: at most `length` bytes from `position` on of the batch at `offset`, if it has this CRC."""
-
-    topic_id: bytes
-    partition: int
-    offset: int
-    crc: int
-    position: int
-    length: int
+    results: list[WrittenResult]
 
 
 class LogDescription(msgspec.Struct, array_like=True):
-    """A partition replica on its disk."""
+    """Describes the log of one replica. The size is in bytes."""
 
     topic_id: bytes
     partition: int
     path: str
-    size: int  # bytes
+    size: int
     segments: int
     log_start: int
     log_end: int
@@ -400,31 +457,15 @@ class DescribeLogsResponse(msgspec.Struct, array_like=True):
     logs: list[LogDescription]
 
 
-class SharedMemory(msgspec.Struct, array_like=True):
-    """Memory of the server into which a producer on the same host can write batches."""
-
-    pid: int
-    fd: int
-    size: int
-    name: str
-
-
-class DataDirectory(msgspec.Struct, array_like=True):
-    """The directory of a broker, and the random name of a file in it."""
-
-    path: str
-    nonce: str
-
-
 PRODUCE = Api(10_100, "Produce", ProduceRequest, ProduceResponse)
 FETCH = Api(10_101, "Fetch", FetchRequest, FetchResponse)
-REPLICATE = Api(10_102, "Replicate", FollowRequest, FollowResponse, members_only=True)
+REPLICATE = Api(10_102, "Replicate", ReplicateRequest, ReplicateResponse, members_only=True)
 LIST_OFFSETS = Api(10_103, "ListOffsets", ListOffsetsRequest, ListOffsetsResponse)
 DELETE_RECORDS = Api(10_104, "DeleteRecords", DeleteRecordsRequest, ListOffsetsResponse)
 DESCRIBE_LOGS = Api(10_105, "DescribeLogs", Empty, DescribeLogsResponse)
 DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, DescribeProducersResponse)
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
 FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, FindWrittenResponse)
-VERIFY_BATCH = Api(10_109, "VerifyBatch", RepairRequest, Empty)
+VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
 SHARE_MEMORY = Api(10_110, "ShareMemory", Empty, SharedMemory)
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)

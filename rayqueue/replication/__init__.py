@@ -1,10 +1,9 @@
-"""The replica's machine, pure: what a partition's replicas do with batches, acks and the high watermark.
+"""Partition replicas: appending, replicating and serving records.
 
-Begin with `replica`: in each leader epoch it is a `leader` or a `follower`. Both know the log by `log_facts`, and
-`flushing` says when it is flushed and what of it is durable.
+A produce request arrives in `apis`, passes through `replica_manager` and `log_validator`, and is appended by
+`partition`. `fetch_session` sends the batch to the followers, whose `replica_fetcher` appends and acknowledges it. When
+`isr` shows that all in-sync replicas have the batch, `partition` advances the high watermark and completes the request.
 
-`events` says what the shell owes: it performs effects in order, and tells `Written` once the appends of a turn are in
-the log, and `Flushed` after a `Flush`. No batch is acked before `Written`, nor before `Flushed` where `flush.messages`
-asks for a flush. The shell is `actors/replication/hosted_partition.py`. `tests/scenarios/replication` shows step by
-step what happens.
+All of this runs on one event loop. The package gets its time and its threads from that loop, and its files from a
+`FileSystem`, so the simulator can run it unchanged.
 """

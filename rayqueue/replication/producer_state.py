@@ -1,29 +1,21 @@
-"""What a partition knows of each idempotent producer: which batches it has, so that none is appended twice.
+"""The recent batches of each idempotent producer, by which a partition detects duplicates and gaps.
 
-Source: KIP-98 (idempotent producer), KIP-360 (epoch bump after an unknown outcome), Kafka's ProducerStateManager.
+The design follows Kafka's `ProducerStateManager` (KIP-98, KIP-360).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
-
 import msgspec
 
-from rayqueue.errors import OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
 from rayqueue.protocol.batch_header import NO_PRODUCER, BatchHeader
 
 SEQUENCE_MODULUS = 1 << 31
-REMEMBERED_BATCHES = 5  # as many as an idempotent producer may have in flight
+RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
 
 
-def sequence_after(sequence: int, count: int) -> int:
-    """The sequence number `count` records on; it wraps at 2**31."""
-    return (sequence + count) % SEQUENCE_MODULUS
-
-
-class Remembered(msgspec.Struct, array_like=True, gc=False):
-    """One of a producer's last batches."""
+class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
+    """Identifies a batch in the log, and holds what the response to a duplicate needs."""
 
     producer_epoch: int
     base_sequence: int
@@ -33,147 +25,128 @@ class Remembered(msgspec.Struct, array_like=True, gc=False):
     timestamp: int
 
 
-class ProducerEntry(msgspec.Struct, array_like=True):
-    """One producer.
+class ProducerStateEntry(msgspec.Struct, array_like=True):
+    """The state of one producer.
 
-    Invariants: `batches` is in order of offset, and holds the producer's last REMEMBERED_BATCHES written batches and
-    all its unwritten ones (a few more may stay until the next batch comes); `next_sequence` follows the last of them.
+    Attributes:
+        producer_epoch: The epoch of its last batch.
+        next_sequence: The sequence number that follows its last batch.
+        batches: At least its last `RETAINED_BATCHES` written batches, in the order of their offsets.
+        last_append_ms: The wall-clock time of its last batch, for expiration.
     """
 
     producer_epoch: int
     next_sequence: int
-    batches: list[Remembered]
-    last_ms: int
+    batches: list[BatchMetadata]
+    last_append_ms: int
 
 
-class Duplicate(NamedTuple):
-    """The batch is in the log already."""
-
-    base_offset: int
-    last_offset: int
-    timestamp: int
+_decode_snapshot = msgspec.msgpack.Decoder(dict[int, ProducerStateEntry]).decode
 
 
-class ProducerStates:
-    """All producers of a partition, by producer id."""
+class ProducerStateManager:
+    """The states of all producers of one partition.
 
-    def __init__(self) -> None:
-        self._entries: dict[int, ProducerEntry] = {}
+    Args:
+        snapshot: The result of `snapshot`, or empty for a partition without producers.
 
-    def __len__(self) -> int:
-        return len(self._entries)
+    Raises:
+        CorruptRecord: The snapshot is not valid.
+    """
 
-    def ids(self) -> frozenset[int]:
-        """Those that are known."""
-        return frozenset(self._entries)
+    def __init__(self, snapshot: bytes = b"") -> None:
+        try:
+            self.entries: dict[int, ProducerStateEntry] = _decode_snapshot(snapshot) if snapshot else {}
+        except msgspec.DecodeError as error:
+            raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
 
-    def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> Duplicate | None:
-        """Whether a batch may be appended (None), or stands in the log already.
+    def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> BatchMetadata | None:
+        """Returns the original if a batch is a duplicate, or None if the batch may be appended.
+
+        Duplicates are checked before the epoch, because a producer raises its epoch after a timeout while an earlier
+        batch may still be retried.
 
         Raises:
-            ProducerFenced: a newer epoch of this producer has written here.
-            OutOfOrderSequence: batches before this one are missing.
+            ProducerFenced: The producer has already written with a newer epoch.
+            OutOfOrderSequence: Earlier batches of the producer are missing.
         """
-        entry = self._entries.get(producer_id)
+        entry = self.entries.get(producer_id)
         if entry is None:
-            # Never seen, expired, or taken by retention: any sequence may be the first (as Kafka).
-            return None
-        for seen in entry.batches[-REMEMBERED_BATCHES:]:
-            same = seen.base_sequence == base_sequence and seen.record_count == count
-            if same and seen.producer_epoch == producer_epoch:
-                return Duplicate(seen.base_offset, seen.last_offset, seen.timestamp)
+            return None  # As in Kafka, a new or expired producer may start at any sequence number.
+        for batch in entry.batches[-RETAINED_BATCHES:]:
+            same_records = batch.base_sequence == base_sequence and batch.record_count == count
+            if same_records and batch.producer_epoch == producer_epoch:
+                return batch
         if producer_epoch < entry.producer_epoch:
             raise ProducerFenced(
-                f"producer {producer_id} has written here with epoch {entry.producer_epoch}, this batch has "
-                f"{producer_epoch}: close this producer, another took its place"
+                f"Producer {producer_id} has epoch {producer_epoch}, but another instance has written with epoch "
+                f"{entry.producer_epoch}. Close this producer."
             )
         expected = 0 if producer_epoch > entry.producer_epoch else entry.next_sequence
         if base_sequence != expected:
             raise OutOfOrderSequence(
-                f"producer {producer_id} epoch {producer_epoch} sent sequence {base_sequence}, expected {expected}"
+                f"Producer {producer_id} with epoch {producer_epoch} sent sequence number {base_sequence}, but the "
+                f"partition expected {expected}."
             )
         return None
 
-    def position(self, producer_id: int) -> tuple[int, int]:
-        """The next sequence number of a producer, and the offset behind its last batch; (0, 0): it is not known."""
-        entry = self._entries.get(producer_id)
-        return (0, 0) if entry is None else (entry.next_sequence, entry.batches[-1].last_offset + 1)
+    def append(self, header: BatchHeader, wall_ms: int, written_offset: int) -> None:
+        """Records a batch that has been assigned its offsets.
 
-    def append(self, header: BatchHeader, wall_ms: int, written_end: int) -> None:
-        """Notes a batch that has been given its offsets. An old batch is forgotten only once REMEMBERED_BATCHES newer
-        ones are below `written_end`: batches above it may still be cut back."""
+        Args:
+            header: The header of the batch.
+            wall_ms: The current wall-clock time.
+            written_offset: The end of the log on disk. Batches from there on can still be undone by `truncate`, so
+                they do not displace older ones.
+        """
         if header.producer_id == NO_PRODUCER:
             return
-        entry = self._entries.get(header.producer_id)
+        entry = self.entries.get(header.producer_id)
         if entry is None:
-            entry = self._entries[header.producer_id] = ProducerEntry(header.producer_epoch, 0, [], wall_ms)
-        seen = Remembered(
-            header.producer_epoch,
-            header.base_sequence,
-            header.record_count,
-            header.base_offset,
-            header.last_offset,
-            header.max_timestamp,
-        )
+            entry = self.entries[header.producer_id] = ProducerStateEntry(header.producer_epoch, 0, [], wall_ms)
         batches = entry.batches
-        batches.append(seen)
-        while len(batches) > REMEMBERED_BATCHES and batches[REMEMBERED_BATCHES].last_offset < written_end:
+        batches.append(
+            BatchMetadata(
+                header.producer_epoch,
+                header.base_sequence,
+                header.record_count,
+                header.base_offset,
+                header.last_offset,
+                header.max_timestamp,
+            )
+        )
+        while len(batches) > RETAINED_BATCHES and batches[RETAINED_BATCHES].last_offset < written_offset:
             del batches[0]
         entry.producer_epoch = header.producer_epoch
-        entry.next_sequence = sequence_after(header.base_sequence, header.record_count)
-        entry.last_ms = wall_ms
+        entry.next_sequence = (header.base_sequence + header.record_count) % SEQUENCE_MODULUS
+        entry.last_append_ms = wall_ms
 
-    def cut_back(self, end: int) -> None:
-        """Forgets the batches above `end`, which were not written. The producers' earlier state is restored from the
-        remembered batches, and must not be read from the log: the log may have deleted some of them."""
-        for key, entry in list(self._entries.items()):
-            kept = [batch for batch in entry.batches if batch.last_offset < end]
-            if not kept:
-                del self._entries[key]
+    def truncate(self, end_offset: int) -> None:
+        """Forgets the batches from `end_offset` on, and restores each producer from its remaining batches."""
+        for producer_id, entry in list(self.entries.items()):
+            entry.batches = [batch for batch in entry.batches if batch.last_offset < end_offset]
+            if not entry.batches:
+                del self.entries[producer_id]
                 continue
-            last, entry.batches = kept[-1], kept
+            last = entry.batches[-1]
             entry.producer_epoch = last.producer_epoch
-            entry.next_sequence = sequence_after(last.base_sequence, last.record_count)
+            entry.next_sequence = (last.base_sequence + last.record_count) % SEQUENCE_MODULUS
 
-    def expire(self, before_ms: int) -> int:
-        """Forgets producers whose last batch is older; says how many."""
-        idle = [key for key, entry in self._entries.items() if entry.last_ms < before_ms]
-        for key in idle:
-            del self._entries[key]
-        return len(idle)
+    def position(self, producer_id: int) -> tuple[int, int]:
+        """Returns a producer's next sequence number and the offset after its last batch, or (0, 0) if it is unknown."""
+        entry = self.entries.get(producer_id)
+        return (0, 0) if entry is None else (entry.next_sequence, entry.batches[-1].last_offset + 1)
 
-    def dump(self) -> bytes:
-        """All of it, for a snapshot beside the log."""
-        return _encoder.encode(self._entries)
+    def expire(self, before_ms: int) -> None:
+        """Forgets the producers whose last batch was appended before a wall-clock time."""
+        for producer_id in [key for key, entry in self.entries.items() if entry.last_append_ms < before_ms]:
+            del self.entries[producer_id]
 
-    def below(self, end: int) -> ProducerStates:
-        """What is known of the batches below `end`; a copy."""
-        states = ProducerStates()
-        states.load(self.dump())
-        states.cut_back(end)
-        return states
-
-    def load(self, snapshot: bytes) -> None:
-        """Takes a snapshot's place; msgspec.DecodeError when it is none."""
-        self._entries = _decoder.decode(snapshot)
-
-    def replay(self, headers: Iterable[BatchHeader], wall_ms: int) -> None:
-        """Notes batches read back from the log, in order. When they came is not known (their timestamps may be those
-        of old events): they count as new, so that no producer is forgotten because of a restart."""
-        for header in headers:
-            self.append(header, wall_ms, header.last_offset + 1)
-
-    def validate(self) -> None:
-        """Every invariant of ProducerEntry."""
-        for entry in self._entries.values():
-            before, last = -1, None
-            for last in entry.batches:
-                assert before < last.base_offset
-                before = last.last_offset
-            if last is not None:
-                assert entry.next_sequence == (last.base_sequence + last.record_count) % SEQUENCE_MODULUS
-                assert entry.producer_epoch == last.producer_epoch
-
-
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(dict[int, ProducerEntry])
+    def snapshot(self, end_offset: int | None = None) -> bytes:
+        """Serializes the states. With `end_offset`, only the batches below that offset are included."""
+        snapshot = msgspec.msgpack.encode(self.entries)
+        if end_offset is None:
+            return snapshot
+        copy = ProducerStateManager(snapshot)
+        copy.truncate(end_offset)
+        return copy.snapshot()

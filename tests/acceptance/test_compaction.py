@@ -134,3 +134,22 @@ def test_idempotent_producer_continues_after_compaction_and_a_restart(start_clus
     wait_for_compaction(env, topic)
     env.restart_replica(0)
     assert producer.produce(topic, b"next", key=key_of(0)).result(TIMEOUT).offset == RECORDS + 1
+
+
+def test_replica_that_missed_a_removed_tombstone_does_not_restore_its_key(start_cluster):
+    env = start_cluster(brokers=2, config=FREQUENT_CHECKS)
+    topic = env.topic(config={**COMPACT, "min.insync.replicas": 1, "delete.retention.ms": 0})
+    leader, (follower,) = env.leader(topic), env.followers(topic)
+    env.default_producer.produce(topic, b"old", key=b"deleted").result(TIMEOUT)
+    env.cluster.stop_replica(follower)
+    env.wait_for_isr(topic, [leader])
+    env.default_producer.produce(topic, None, key=b"deleted").result(TIMEOUT)
+
+    def is_removed() -> bool:
+        write_updates(env, topic, 0, 100)
+        return b"deleted" not in {message.key for message in env.read(topic)}
+
+    wait_until(is_removed)
+    env.cluster.start_replica(follower)
+    env.move_leader(topic, follower)
+    assert {message.key for message in env.read(topic)} == {key_of(number) for number in range(KEYS)}

@@ -101,3 +101,24 @@ def test_replica_that_starts_on_a_full_disk_serves_once_there_is_space(start_clu
     wait_until(lambda: env.partition(topic).end_offset == 1)
     env.fill(topic, 1, start=1)
     assert env.read_numbers(topic) == [0, 1]
+
+
+def test_leader_with_a_hanging_write_is_replaced(replicated: Env):
+    env, topic = replicated, replicated.topic()
+    victim = env.leader(topic)
+    with continuous_traffic(env, topic) as traffic:
+        with env.cluster.hanging_disk(victim):
+            traffic.wait_for_progress()
+            assert env.leader(topic) != victim
+        env.wait_for_isr(topic)
+
+
+def test_leader_resigns_when_an_fsync_exceeds_its_deadline(start_cluster):
+    env = start_cluster(brokers=3, config={"log.io.timeout.ms": 200, "replica.lag.time.max.ms": 600_000})
+    topic = env.topic(config={"flush.messages": 1})
+    victim = env.leader(topic)
+    with continuous_traffic(env, topic) as traffic:
+        with env.cluster.hanging_disk(victim, only_fsync=True):
+            wait_until(lambda: env.leader(topic) != victim)
+            traffic.wait_for_progress()
+        env.wait_for_isr(topic)

@@ -72,3 +72,28 @@ def test_isolated_coordinator_is_replaced(start_cluster):
         wait_until(lambda: env.cluster.active_coordinator_id not in (None, isolated))
         created = env.topic()
     assert set(env.admin.list_topics()) == {topic, created}
+
+
+def test_unreachable_follower_leaves_the_isr_long_before_the_lag_limit(start_cluster):
+    env = start_cluster(brokers=3, config={"replica.lag.time.max.ms": 600_000, "replica.socket.timeout.ms": 300})
+    topic = env.topic()
+    leader, (follower, other) = env.leader(topic), env.followers(topic)
+    with continuous_traffic(env, topic) as traffic, env.cluster.cut_broker_link(leader, follower):
+        env.wait_for_isr(topic, [leader, other])
+        traffic.wait_for_progress()
+
+
+def test_write_that_loses_its_isr_does_not_block_other_topics_of_the_producer(start_cluster):
+    env = start_cluster(brokers=2, config={"replica.socket.timeout.ms": 300})
+    blocked = env.topic(config={"min.insync.replicas": 2})
+    leader, (follower,) = env.leader(blocked), env.followers(blocked)
+    healthy = env.topic(config={"min.insync.replicas": 1})
+    env.move_leader(healthy, leader)
+    producer = env.producer(request_timeout_ms=600_000, delivery_timeout_ms=900_000)
+    with env.cluster.cut_broker_link(leader, follower):
+        waiting = producer.produce(blocked, b"0")
+        assert producer.flush(0.05) == 1
+        assert producer.produce(healthy, b"0").result(TIMEOUT).offset == 0
+        assert not waiting.done()
+    assert waiting.result(TIMEOUT).offset == 0
+    assert env.read_numbers(blocked) == [0]

@@ -10,17 +10,17 @@ import msgspec
 from rayqueue.client.arguments import topic_partition, topic_partitions, whole
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders, query_offsets
-from rayqueue.errors import OffsetOutOfRange
+from rayqueue.errors import NotLeaderOrFollower, OffsetOutOfRange
 from rayqueue.net.blocking import BlockingClient
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.replica import (
     DELETE_RECORDS,
     DESCRIBE_LOGS,
     LATEST_TIMESTAMP,
+    DeleteRecordsQuery,
     DeleteRecordsRequest,
     LogDescription,
-    OffsetAnswer,
-    TruncateQuery,
+    OffsetResult,
 )
 from rayqueue.types import OFFSET_END, TopicPartition
 
@@ -29,7 +29,7 @@ class LogAnswer(msgspec.Struct):
     """A leader's word on one log, with the error fields of an `Answer`."""
 
     description: LogDescription | None
-    error: str = ""
+    error: int = 0
     message: str = ""
 
 
@@ -42,7 +42,7 @@ def ask_logs(channel: BlockingClient, questions: Sequence[Question], timeout_s: 
         entry = found.get((question.topic_id, question.partition))
         if entry is None:
             message = f"{channel.address} does not hold {question.where} (yet)"
-            answers.append(LogAnswer(None, "NotLeaderOrFollower", message))
+            answers.append(LogAnswer(None, NotLeaderOrFollower.code, message))
         else:
             answers.append(LogAnswer(entry))
     return answers
@@ -59,9 +59,9 @@ def delete_records(client: ClusterClient, wanted: Mapping[TopicPartition, int]) 
     return {tp: answer.offset for tp, answer in zip(before, answers, strict=True)}
 
 
-def _ask_delete(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetAnswer]:
-    queries = [TruncateQuery(q.topic_id, q.partition, q.query) for q in questions]
-    return channel.call(DELETE_RECORDS, DeleteRecordsRequest(queries), timeout_s).answers
+def _ask_delete(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[OffsetResult]:
+    queries = [DeleteRecordsQuery(q.topic_id, q.partition, q.query) for q in questions]
+    return channel.call(DELETE_RECORDS, DeleteRecordsRequest(queries), timeout_s).results
 
 
 def truncations(offsets: Any) -> dict[TopicPartition, int]:

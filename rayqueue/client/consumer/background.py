@@ -10,7 +10,7 @@ from rayqueue.client.consumer.core.effects import LookUp, Refresh, Repair
 from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame, RepairEnded
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import LIST_OFFSETS, VERIFY_BATCH, ListOffsetsRequest, RepairRequest
+from rayqueue.protocol.replica import LIST_OFFSETS, VERIFY_BATCH, ListOffsetsRequest, VerifyBatchRequest
 
 
 def ask_metadata(client: ClusterClient, refresh: Refresh, inbox: Inbox) -> None:
@@ -54,7 +54,7 @@ def ask_repair(client: ClusterClient, repair: Repair, inbox: Inbox) -> None:
     def once(left_s: float) -> None:
         if replica := repair.follower or leader(left_s):
             channel = client.channel(replica.host, replica.port)
-            channel.call(VERIFY_BATCH, RepairRequest(cursor.topic_id, cursor.partition, repair.offset), left_s)
+            channel.call(VERIFY_BATCH, VerifyBatchRequest(cursor.topic_id, cursor.partition, repair.offset), left_s)
 
     def run() -> None:
         try:

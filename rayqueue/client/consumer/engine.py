@@ -166,7 +166,7 @@ class Engine:
                     self._cluster_id = answer.cluster_id
                     self.learn(answer, asked)
             case OffsetsCame(number, answer):
-                self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.answers)
+                self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.results)
             case RepairEnded(repair, failure):
                 self.machine.repairs.ended(repair, failure)
             case CommittedCame(number, committed):

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout, StorageError, from_wire
+from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout, StorageError, from_code
 from rayqueue.net.blocking import BlockingConnection
 from rayqueue.net.framing import check_version
 from rayqueue.net.shared_memory import ClientMemory
@@ -142,4 +142,4 @@ class ProduceLink:
 
 
 def _outcome(result: ProduceResult) -> tuple[int, int, RayQueueError | None]:
-    return result.base_offset, result.timestamp, from_wire(result.error, result.message) if result.error else None
+    return result.base_offset, result.timestamp, from_code(result.error, result.message) if result.error else None

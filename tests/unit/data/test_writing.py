@@ -191,7 +191,7 @@ def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.M
     assert len(others) == 1200 + 100 + 20
     assert (written_by(topic, 8, bootstrap_servers=env.servers) - found).offsets == 100
 
-    monkeypatch.setattr("rayqueue.actors.replication.producer_queries._INTERVALS_MAX", 1)
+    monkeypatch.setattr("rayqueue.replication.apis.MAX_INTERVALS", 1)
     with connected({"bootstrap_servers": env.servers}) as (client, _):
         info = client.topic(topic)
         assert find_written(client, info, producers_of(7)) == found

@@ -49,7 +49,7 @@ def test_the_server_reads_what_the_client_wrote(server: ServerMemory, client: Cl
         notice = header()
         assert message is not None
         assert client.refer(notice, message)
-        (row,) = server.rows([notice], [])
+        (row,) = server.copy_batches([notice], [])
         assert row.equals(batch.serialize())
 
 
@@ -81,7 +81,7 @@ def test_a_buffer_outlives_both_ends(server: ServerMemory) -> None:
     client = ClientMemory(server.offer)
     batch = table(100)
     message = client.write(batch)
-    (row,) = server.rows([header(message.address - client._begin, message.size)], [])  # type: ignore[union-attr]
+    (row,) = server.copy_batches([header(message.address - client._begin, message.size)], [])  # type: ignore[union-attr]
     del client
     gc.collect()
     assert message is not None
@@ -101,18 +101,18 @@ def test_what_does_not_lie_there_is_sent(client: ClientMemory) -> None:
 )
 def test_a_notice_of_a_place_that_is_none_is_refused(server: ServerMemory, position: int, size: int) -> None:
     with pytest.raises(ProtocolError):
-        server.rows([header(position, size)], [])
+        server.copy_batches([header(position, size)], [])
 
 
 def test_places_cannot_be_more_than_there_is(server: ServerMemory) -> None:
     with pytest.raises(ProtocolError):
-        server.rows([header(0, SIZE // 2)] * 3, [])
+        server.copy_batches([header(0, SIZE // 2)] * 3, [])
 
 
 @pytest.mark.parametrize("sent", [0, 2])
 def test_each_batch_has_one_row(server: ServerMemory, sent: int) -> None:
     with pytest.raises(ProtocolError):
-        server.rows([header(), header(0, 8)], [pa.py_buffer(b"row")] * sent)
+        server.copy_batches([header(), header(0, 8)], [pa.py_buffer(b"row")] * sent)
 
 
 def test_the_memory_cannot_be_shortened_under_the_server(server: ServerMemory) -> None:
@@ -125,7 +125,7 @@ def test_the_memory_cannot_be_shortened_under_the_server(server: ServerMemory) -
         mapped[SIZE - 8 :] = b"end here"
     finally:
         os.close(fd)
-    (row,) = server.rows([header(SIZE - 8, 8)], [])
+    (row,) = server.copy_batches([header(SIZE - 8, 8)], [])
     assert row.to_pybytes() == b"end here"
 
 

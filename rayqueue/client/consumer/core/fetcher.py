@@ -29,10 +29,10 @@ from rayqueue.errors import (
     RayQueueError,
     StorageError,
     UnknownTopicOrPartition,
-    from_wire,
+    from_code,
 )
 from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.replica import PING, FetchPart, OffsetAnswer
+from rayqueue.protocol.replica import PING, FetchPart, OffsetResult
 
 # A position that the group's code finds out: the machine looks nothing up, and waits until the cursor is moved.
 COMMITTED = "committed"
@@ -292,7 +292,7 @@ class Fetcher:
         cursor.parked = True  # the server has ended it: nothing to remove there
         following = cursor.following
         stream.leave(cursor)
-        error = from_wire(part.error, part.message)
+        error = from_code(part.error, part.message)
         if following:
             self._sources.leave_follower(cursor)
             self._sources.retry(cursor)
@@ -311,7 +311,7 @@ class Fetcher:
         else:
             self.fail(cursor, error)
 
-    def on_offsets(self, number: int, answers: list[OffsetAnswer] | RayQueueError) -> None:
+    def on_offsets(self, number: int, answers: list[OffsetResult] | RayQueueError) -> None:
         """Offsets looked up, or why not."""
         for cursor, found in self._lookups.answered(number, answers):
             if found is None:

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.effects import LookUp
 from rayqueue.client.consumer.core.leaders import may_pass
-from rayqueue.errors import RayQueueError, from_wire
+from rayqueue.errors import RayQueueError, from_code
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, OffsetAnswer, OffsetQuery
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, OffsetQuery, OffsetResult
 
 _QUERIES = {
     "earliest": (EARLIEST_TIMESTAMP,),
@@ -39,7 +39,7 @@ class Lookups:
         return LookUp(self._numbers, endpoint, queries)
 
     def answered(
-        self, number: int, answers: list[OffsetAnswer] | RayQueueError
+        self, number: int, answers: list[OffsetResult] | RayQueueError
     ) -> Iterator[tuple[Cursor, list[int] | RayQueueError | None]]:
         """Each cursor with its offsets, with what the user has to hear, or with None: it is to be asked again. A cursor
         that has been moved meanwhile is left out."""
@@ -50,7 +50,7 @@ class Lookups:
             if cursor.resolving != number:
                 continue
             cursor.resolving = None
-            failed = next((from_wire(answer.error, answer.message) for answer in mine if answer.error), None)
+            failed = next((from_code(answer.error, answer.message) for answer in mine if answer.error), None)
             if len(mine) < count or (failed is not None and may_pass(failed)):
                 yield cursor, None
             else:

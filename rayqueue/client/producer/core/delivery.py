@@ -296,7 +296,8 @@ class Delivery:
         effects: list[Effect] = []
         limit = self._settings.max_request_size
         while len(node.requests) < node.window and (batches := node.next_batches(now_ms, limit)):
-            request = ProduceRequest(next(self._numbers), self._settings.acks, [batch.header() for batch in batches])
+            timeout_ms = int(min(self._settings.request_timeout_ms, 2**31 - 1))
+            request = ProduceRequest(self._settings.acks, timeout_ms, [batch.header() for batch in batches])
             effects.append(Send(key, node.link, request, [batch.message for batch in batches]))
             if self._settings.acks == 0:
                 for batch in batches:

@@ -7,7 +7,7 @@ from rayqueue.client.consumer.core.effects import Close, DropMapping, Effect, Li
 from rayqueue.client.consumer.core.fetcher import Fetcher
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.replica import FetchPart, FetchPartition, OffsetAnswer
+from rayqueue.protocol.replica import FetchPart, FetchPartition, OffsetResult
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 
 
@@ -116,7 +116,7 @@ class Bench:
 
     def answer(self, *offsets: int) -> None:
         """The newest look-up is answered."""
-        self.machine.on_offsets(self.lookup().number, [OffsetAnswer(offset, -1) for offset in offsets])
+        self.machine.on_offsets(self.lookup().number, [OffsetResult(offset, -1) for offset in offsets])
 
     def lookup(self) -> LookUp:
         """The newest look-up."""

@@ -8,6 +8,7 @@ import threading
 import pyarrow as pa
 import pytest
 
+from rayqueue import errors
 from rayqueue.client.consumer.fetch_link import FRAMES_MAX, FetchLink
 from rayqueue.client.consumer.inbox import Closed, Event, Inbox, MetadataCame, Received
 from rayqueue.errors import BrokerNotAvailable
@@ -21,7 +22,7 @@ HERE = Endpoint(0, "h", 1, "i")
 WAIT_S = 5.0
 
 
-def news(stream: object, *watermarks: tuple[int, int], error: str = "") -> Received:
+def news(stream: object, *watermarks: tuple[int, int], error: int = 0) -> Received:
     parts = [FetchPart(subscription, high, 0, 0, error=error) for subscription, high in watermarks]
     return Received(stream, HERE, FetchResponse(parts), [])
 
@@ -67,7 +68,7 @@ def test_order_is_kept_around_data_errors_and_other_streams() -> None:
         news(stream, (1, 2)),
         news(other, (1, 3)),
         news(stream, (1, 4)),
-        news(stream, (1, 5), error="NotLeaderOrFollower"),
+        news(stream, (1, 5), error=errors.NotLeaderOrFollower.code),
         news(stream, (1, 6)),
         MetadataCame(None, BrokerNotAvailable("x")),
     ]

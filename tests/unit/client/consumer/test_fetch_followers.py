@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from rayqueue import errors
 from rayqueue.client.consumer.core.effects import Close, Open, Send
 from rayqueue.client.consumer.core.followers import AGAIN_MS, ASK_MS, SILENT_MS
 from rayqueue.errors import BrokerNotAvailable
@@ -270,7 +271,7 @@ def test_metadata_that_names_a_follower_brings_the_reader_to_it() -> None:
 
 def test_a_partition_that_is_read_no_more_is_forgotten() -> None:
     bench, cursor = following()
-    bench.tell_at(HERE, error="NotLeaderOrFollower", message="")
+    bench.tell_at(HERE, error=errors.NotLeaderOrFollower.code, message="")
     bench.machine.revoke(cursor.key)
     bench.pass_ms(10 * AGAIN_MS)
     assert bench.reads_from == []

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from rayqueue import errors
 from rayqueue.client.consumer.core.fetcher import COMMITTED
 from rayqueue.client.consumer.core.sources import QUIET_ATTEMPTS
 from rayqueue.errors import (
@@ -17,7 +18,7 @@ from rayqueue.errors import (
     ProtocolError,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, FetchPart, OffsetAnswer
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, FetchPart, OffsetResult
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
 from tests.unit.client.consumer.fake_leader import Bench, Open, Refresh, Send, kinds
 
@@ -72,7 +73,7 @@ def test_failed_look_up_is_tried_again_after_fresh_metadata() -> None:
     bench = Bench()
     bench.assign(start="earliest")
     bench.run()
-    bench.machine.on_offsets(bench.lookup().number, [OffsetAnswer(-1, -1, "NotLeaderOrFollower", "moved")])
+    bench.machine.on_offsets(bench.lookup().number, [OffsetResult(-1, -1, "NotLeaderOrFollower", "moved")])
     assert kinds(bench.run()) == ["Refresh"]
     bench.learn(topic_info(port=2000, epoch=1))
     bench.run()
@@ -220,7 +221,7 @@ def test_out_of_range_resets_once_the_buffer_is_handed_out() -> None:
     cursor = bench.assign()
     bench.run()
     bench.send(0, 0, 5)
-    bench.tell(error="OffsetOutOfRange", message="", log_start=50)
+    bench.tell(error=errors.OffsetOutOfRange.code, message="", log_start=50)
     assert kinds(bench.run()) == []
     bench.machine.advance(cursor, 5)
     assert kinds(bench.run()) == ["Warn", "LookUp"]
@@ -233,7 +234,7 @@ def test_out_of_range_without_a_policy_is_an_error_until_the_user_moves() -> Non
     bench = Bench(reset="none")
     cursor = bench.assign(start=7)
     bench.run()
-    bench.tell(error="OffsetOutOfRange", message="", log_start=50)
+    bench.tell(error=errors.OffsetOutOfRange.code, message="", log_start=50)
     bench.run()
     for _ in range(2):
         error = bench.machine.error()
@@ -246,7 +247,7 @@ def test_any_other_error_stays_until_the_user_moves() -> None:
     bench = Bench()
     cursor = bench.assign()
     bench.run()
-    bench.tell(error="ProtocolError", message="bits")
+    bench.tell(error=errors.ProtocolError.code, message="bits")
     bench.run()
     assert isinstance(bench.machine.error(), ProtocolError) and isinstance(bench.machine.error(), ProtocolError)
     bench.machine.seek(cursor, 3)
@@ -258,7 +259,7 @@ def test_a_failing_disk_is_told_once_a_try() -> None:
     bench = Bench()
     bench.assign()
     bench.run()
-    bench.tell(error="StorageError", message="disk")
+    bench.tell(error=errors.StorageError.code, message="disk")
     assert bench.machine.error() is not None
     assert bench.machine.error() is None
     assert kinds(bench.run()) == ["Refresh"]

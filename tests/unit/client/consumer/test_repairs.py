@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rayqueue import errors
 from rayqueue.client.consumer.core.effects import Repair
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord
 from tests.unit.client.consumer.fake_leader import Bench
@@ -51,7 +52,7 @@ def test_what_came_before_a_missing_batch_is_handed_out_meanwhile() -> None:
     cursor = bench.assign()
     bench.run()
     bench.send(0, 0, 5)
-    bench.tell(error="CorruptRecord", message="gone")
+    bench.tell(error=errors.CorruptRecord.code, message="gone")
     assert [effect.offset for effect in bench.run() if isinstance(effect, Repair)] == [5]
     assert cursor.has_records
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rayqueue import errors
 from rayqueue.client.consumer.core.fetcher import COMMITTED
 from tests.unit.client.consumer.fake_chunks import topic_info
 from tests.unit.client.consumer.fake_leader import Bench
@@ -12,7 +13,7 @@ def test_a_zombie_that_calls_an_offset_out_of_range_resets_nobody() -> None:
     cursor = bench.assign(start=50)
     bench.run()
     bench.tell(leader_epoch=3)
-    bench.tell(leader_epoch=2, error="OffsetOutOfRange", message="it ends at 20")
+    bench.tell(leader_epoch=2, error=errors.OffsetOutOfRange.code, message="it ends at 20")
     bench.run()
     bench.learn(topic_info(epoch=3, port=3000))
     bench.run()

@@ -41,7 +41,6 @@ def test_lanes_of_a_node_share_a_request_and_a_large_batch_goes_alone() -> None:
     rig.add(large, size=ALONE_BYTES)
     sends = rig.poll()
     assert [len(send.rows) for send in sends] == [3, 1]
-    assert len({send.request.correlation for send in sends}) == 2
 
 
 def test_a_request_stays_below_max_request_size() -> None:

@@ -34,7 +34,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.replication.producer_state import ProducerStates
+from rayqueue.replication.producer_state import ProducerStateManager
 
 NODES = ("A", "B")
 PARTITIONS = 3
@@ -44,7 +44,7 @@ class Log:
     """A partition: its batches, and which node leads it."""
 
     def __init__(self) -> None:
-        self.states = ProducerStates()
+        self.states = ProducerStateManager()
         self.rows: list[int] = []
         self.leader = "A"
         self.end = 0

@@ -353,7 +353,7 @@ class _Exchange:
 
     def __init__(self) -> None:
         self.replies = [
-            encode(ProduceResponse(1, [ProduceResult(5, -1), ProduceResult(-1, -1, "RecordTooLarge", "x")]))
+            encode(ProduceResponse([ProduceResult(5, -1), ProduceResult(-1, -1, RecordTooLarge.code, "x")]))
         ]
 
     def receive(self) -> tuple[bytes, list[Any]]:

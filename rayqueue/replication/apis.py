@@ -1,0 +1,317 @@
+"""The handlers for the native RPCs of a replica actor. They correspond to Kafka's `KafkaApis`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import numpy as np
+
+from rayqueue.errors import (
+    FencedLeaderEpoch,
+    NotEnoughReplicas,
+    OffsetOutOfRange,
+    ProtocolError,
+    RayQueueError,
+    StorageError,
+)
+from rayqueue.net import framing
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.server import Principal, Server, ServerConnection
+from rayqueue.net.shared_memory import ServerMemory
+from rayqueue.protocol import replica as rpc
+from rayqueue.protocol.api import Empty, encode
+from rayqueue.protocol.batches import Entries, decode, unpack_entries
+from rayqueue.replication.fetch_session import ConsumerSession, ReplicationSession
+from rayqueue.replication.partition import DelayedProduce
+from rayqueue.replication.replica_manager import ReplicaManager
+from rayqueue.storage.log import Log
+
+Query = TypeVar("Query")
+Result = TypeVar("Result")
+
+DELETE_RECORDS_TIMEOUT_S = 10.0
+MAX_SPLITS_PER_RESPONSE = 65_536
+# The client continues a search for written records that stops at one of these limits.
+MAX_SEARCHED_BATCHES = 1 << 20
+MAX_INTERVALS = 10_000
+
+
+class ProduceSession:
+    """The produce requests of one connection, which are answered in their order."""
+
+    def __init__(self, manager: ReplicaManager, server: Server, connection: ServerConnection) -> None:
+        self.shared_memory: ServerMemory | None = None
+        self._manager = manager
+        self._server = server
+        self._connection = connection
+        self._is_member = connection.principal is Principal.MEMBER
+        self._in_flight: deque[tuple[int, DelayedProduce]] = deque()
+        self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
+
+    def handle(self, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]) -> None:
+        """Appends the batches of a request.
+
+        Raises:
+            ProtocolError: The request is malformed.
+        """
+        if len(buffers) != len(request.batches) and self.shared_memory is not None and request.acks != 0:
+            # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
+            buffers = self.shared_memory.copy_batches(request.batches, buffers)
+        if not buffers or len(buffers) != len(request.batches) or request.acks not in (-1, 0, 1):
+            raise ProtocolError(
+                "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
+            )
+        on_written, size = None, sum(map(len, buffers))
+        if size > SMALL_FRAME_BYTES:
+            self._server.memory.charge(size)
+            on_written = partial(self._server.memory.release, size)
+        self._connection.request_started()
+        delayed = self._manager.append(
+            request.batches,
+            buffers,
+            request.acks,
+            request.timeout_ms,
+            self._on_complete,
+            internal_topics_allowed=self._is_member,
+            on_written=on_written,
+        )
+        self._in_flight.append((correlation_id, delayed))
+
+    def _respond(self) -> None:
+        frames: list[Buffer] = []
+        while self._in_flight and not self._in_flight[0][1].remaining:
+            correlation_id, delayed = self._in_flight.popleft()
+            self._connection.request_finished()
+            if delayed.acks != 0:
+                frames += framing.response_frame(correlation_id, encode(rpc.ProduceResponse(delayed.results)))
+        if frames:
+            self._connection.write([b"".join(frames)])
+
+
+class ReplicaApis:
+    """Registers the RPCs of a replica actor with its server.
+
+    Args:
+        manager: The partitions.
+        server: The listener.
+        data_directory: The response to `LOCATE_DATA`.
+    """
+
+    def __init__(self, manager: ReplicaManager, server: Server, data_directory: rpc.DataDirectory) -> None:
+        self._manager = manager
+        self._server = server
+        server.register_callback(rpc.PRODUCE, self._produce)
+        server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
+        server.register_callback(rpc.FETCH, self._fetch)
+        server.register_callback(rpc.REPLICATE, self._replicate)
+        server.register(rpc.LOCATE_DATA, lambda _: data_directory)
+        server.register(rpc.VERIFY_BATCH, self._verify_batch)
+        server.register(rpc.LIST_OFFSETS, self._list_offsets)
+        server.register(rpc.DELETE_RECORDS, self._delete_records)
+        server.register(rpc.DESCRIBE_LOGS, self._describe_logs)
+        server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
+        server.register(rpc.MEASURE, self._measure)
+        server.register(rpc.FIND_WRITTEN, self._find_written)
+
+    # Streams
+
+    def _produce(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+    ) -> None:
+        session = connection.sessions.get(rpc.PRODUCE.key) or self._new_produce_session(connection)
+        session.handle(correlation_id, request, buffers)
+
+    def _new_produce_session(self, connection: ServerConnection) -> ProduceSession:
+        session = connection.sessions[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection)
+        return session
+
+    def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
+        if rpc.PRODUCE.key in connection.sessions:
+            raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
+        try:
+            if not connection.is_local:
+                raise OSError("The producer is on another host.")
+            memory = self._new_produce_session(connection).shared_memory = ServerMemory()
+        except OSError as error:
+            connection.fail(correlation_id, StorageError(f"Failed to share memory: {error}"))
+            return
+        connection.on_close(memory.close)
+        connection.respond(correlation_id, memory.offer)
+
+    def _fetch(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, _: list[Buffer]
+    ) -> None:
+        session = connection.sessions.get(rpc.FETCH.key)
+        if session is None:
+            session = connection.sessions[rpc.FETCH.key] = ConsumerSession(self._manager, connection, correlation_id)
+        session.handle(request)
+
+    def _replicate(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ReplicateRequest, _: list[Buffer]
+    ) -> None:
+        session = connection.sessions.get(rpc.REPLICATE.key)
+        if session is None:
+            if request.follower is None:
+                raise ProtocolError("The first replicate request must identify the follower.")
+            session = ReplicationSession(self._manager, connection, correlation_id, request.follower)
+            connection.sessions[rpc.REPLICATE.key] = session
+        session.handle(request)
+
+    # Queries
+
+    async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
+        await self._manager.get_partition(request.topic_id, request.partition).verify(request.offset)
+        return Empty()
+
+    async def _list_offsets(self, request: rpc.ListOffsetsRequest) -> rpc.ListOffsetsResponse:
+        return rpc.ListOffsetsResponse(await _run_queries(request.queries, self._find_offset, rpc.OffsetResult))
+
+    async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
+        partition = self._manager.get_partition(query.topic_id, query.partition)
+        log, high_watermark = partition.leader_log(), partition.high_watermark
+        if query.leader_epoch > partition.leader_epoch:
+            raise FencedLeaderEpoch(f"The leader of partition {partition} has not seen epoch {query.leader_epoch}.")
+        if query.timestamp == rpc.EARLIEST_TIMESTAMP:
+            return rpc.OffsetResult(log.start_offset)
+        if query.timestamp == rpc.LATEST_TIMESTAMP:
+            return rpc.OffsetResult(high_watermark)
+        found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, high_watermark))
+        return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
+
+    async def _delete_records(self, request: rpc.DeleteRecordsRequest) -> rpc.ListOffsetsResponse:
+        deadline_s = self._manager.context.loop.time() + DELETE_RECORDS_TIMEOUT_S
+
+        async def delete(query: rpc.DeleteRecordsQuery) -> rpc.OffsetResult:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s))
+
+        return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
+
+    def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
+        return rpc.DescribeLogsResponse(
+            [
+                rpc.LogDescription(
+                    *partition.key,
+                    partition.directory,
+                    log.size_bytes,
+                    log.segment_count,
+                    log.start_offset,
+                    log.end_offset,
+                    partition.high_watermark,
+                    partition.leader_epoch,
+                )
+                for partition in self._manager.partitions.values()
+                if (log := partition.log) is not None
+            ]
+        )
+
+    async def _describe_producers(self, request: rpc.DescribeProducersRequest) -> rpc.DescribeProducersResponse:
+        async def describe(query: rpc.ProducerQuery) -> rpc.ProducerResult:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            log = partition.leader_log()
+            next_sequence, end_offset = partition.producers.position(query.producer_id)
+            if end_offset > partition.high_watermark:
+                # The next leader may lack these records, so the caller must not skip them yet.
+                raise NotEnoughReplicas(
+                    f"Producer {query.producer_id} has uncommitted records in partition {partition}."
+                )
+            return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset)
+
+        return rpc.DescribeProducersResponse(await _run_queries(request.queries, describe, rpc.ProducerResult))
+
+    async def _measure(self, request: rpc.MeasureRequest) -> rpc.MeasureResponse:
+        splits = max(1, min(request.splits, MAX_SPLITS_PER_RESPONSE // max(1, len(request.queries))))
+
+        async def measure(query: rpc.MeasureQuery) -> rpc.MeasureResult:
+            return await self._search(query, query.start, partial(_measure_range, query, splits))
+
+        return rpc.MeasureResponse(await _run_queries(request.queries, measure, rpc.MeasureResult))
+
+    async def _find_written(self, request: rpc.FindWrittenRequest) -> rpc.FindWrittenResponse:
+        async def find(query: rpc.WrittenQuery) -> rpc.WrittenResult:
+            return await self._search(query, query.offset, partial(_find_producer_ranges, query))
+
+        return rpc.FindWrittenResponse(await _run_queries(request.queries, find, rpc.WrittenResult))
+
+    async def _search(
+        self, query: rpc.MeasureQuery | rpc.WrittenQuery, offset: int, search: Callable[[int, int, Log], Result]
+    ) -> Result:
+        """Runs `search` on the committed range from `offset` on, and repeats it if retention interferes."""
+        partition = self._manager.get_partition(query.topic_id, query.partition)
+        while True:
+            log = partition.leader_log()
+            start = max(offset, log.start_offset)
+            try:
+                return await partition.read_log(partial(search, start, partition.high_watermark))
+            except (OffsetOutOfRange, StorageError):
+                if log.start_offset <= start:
+                    raise
+
+
+async def _run_queries(
+    queries: Sequence[Query], run: Callable[[Query], Awaitable[Result]], result_type: Callable[..., Result]
+) -> list[Result]:
+    """Returns the result of each query. The error of one query does not affect the others."""
+
+    async def run_one(query: Query) -> Result:
+        try:
+            return await run(query)
+        except RayQueueError as error:
+            return result_type(error=error.code, message=str(error))
+
+    results: list[Any] = []
+    # The steps overlap the waiting of several queries, and keep a huge request from occupying the loop.
+    for start in range(0, len(queries), 32):
+        results += await asyncio.gather(*map(run_one, queries[start : start + 32]))
+    return results
+
+
+def _measure_range(
+    query: rpc.MeasureQuery, splits: int, start: int, high_watermark: int, log: Log
+) -> rpc.MeasureResult:
+    end = min(query.end, high_watermark)
+    if start >= end:
+        return rpc.MeasureResult([start], [0], [0])
+    marks = log.measure(start, end, splits)
+    return rpc.MeasureResult(marks.offsets, marks.records, marks.sizes, _column_widths(log, start, high_watermark))
+
+
+def _column_widths(log: Log, offset: int, high_watermark: int) -> list[float]:
+    """Returns the bytes per record of each column, in the first batch from `offset` on that has records."""
+    while (found := log.read(offset, 1, high_watermark)) is not None:
+        (batch,) = decode(found.data, unpack_entries(found.entries), log.schema, log.schema.names)
+        if batch.num_rows:
+            return [column.nbytes / batch.num_rows for column in batch.columns]
+        offset = found.next_offset
+    return [0.0] * len(log.schema)
+
+
+def _find_producer_ranges(query: rpc.WrittenQuery, start: int, high_watermark: int, log: Log) -> rpc.WrittenResult:
+    intervals: list[tuple[int, int]] = []
+    searched = 0
+    for entries in log.entries_from(start):
+        if searched >= MAX_SEARCHED_BATCHES or len(intervals) >= MAX_INTERVALS:
+            return rpc.WrittenResult(intervals, int(entries["base_offset"][0]))
+        searched += len(entries)
+        for first, end in _adjacent_ranges(entries[entries["last_offset"] < high_watermark], query, start):
+            if intervals and intervals[-1][1] == first:
+                intervals[-1] = intervals[-1][0], end
+            else:
+                intervals.append((first, end))
+    return rpc.WrittenResult(intervals)
+
+
+def _adjacent_ranges(entries: Entries, query: rpc.WrittenQuery, start: int) -> list[tuple[int, int]]:
+    producer_ids = entries["producer_id"]
+    # A batch without records is a placeholder for batches that compaction has removed.
+    matching = entries[(producer_ids >= query.first) & (producer_ids <= query.last) & (entries["record_count"] > 0)]
+    if not len(matching):
+        return []
+    starts, ends = np.maximum(matching["base_offset"], start), matching["last_offset"] + 1
+    gaps = np.flatnonzero(starts[1:] != ends[:-1])
+    first, last = np.concatenate([[0], gaps + 1]), np.concatenate([gaps, [len(matching) - 1]])
+    return list(zip(starts[first].tolist(), ends[last].tolist(), strict=True))

@@ -1,0 +1,325 @@
+"""The network layer, tested with a client that builds its frames by hand."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import struct
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import wraps
+from typing import Any
+
+import msgspec
+import pytest
+import trustme
+import uvloop
+
+from rayqueue import errors
+from rayqueue.net import server as server_module
+from rayqueue.net.connection import Connector
+from rayqueue.net.server import Server, ServerConnection
+from rayqueue.protocol.api import HANDSHAKE, Api, Empty, Identity
+
+HOST = "127.0.0.1"
+CLIENT_TOKEN, MEMBER_TOKEN = "client", "member"
+TIMEOUT_S = 30.0
+
+ECHO = Api(20_000, "Echo", bytes, bytes)
+ECHO_BUFFERS = Api(20_001, "EchoBuffers", Empty, Empty)
+SECRET = Api(20_002, "Secret", Empty, str, members_only=True)
+WAIT = Api(20_003, "Wait", Empty, Empty)
+INFLATE = Api(20_004, "Inflate", int, bytes)
+
+
+@pytest.fixture(params=[asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def run(request):
+    return request.param
+
+
+def on_both_loops(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Runs a coroutine function as a test. It must take the `run` fixture."""
+
+    @wraps(test)
+    def wrapper(**fixtures: Any) -> None:
+        fixtures["run"](asyncio.wait_for(test(**fixtures), TIMEOUT_S))
+
+    return wrapper
+
+
+class EchoServer(Server):
+    def __init__(self, **options: Any) -> None:
+        identity = Identity("broker", "cluster", 1, "incarnation")
+        super().__init__(identity, client_token=CLIENT_TOKEN, member_token=MEMBER_TOKEN, **options)
+        self.released = asyncio.Event()
+        self.handled = 0
+        self.register(ECHO, lambda request: request)
+        self.register(SECRET, lambda _: "secret")
+        self.register(WAIT, self._wait)
+        self.register(INFLATE, self._inflate)
+        self.register_callback(ECHO_BUFFERS, self._echo_buffers)
+
+    async def _wait(self, _: Empty) -> Empty:
+        self.handled += 1
+        await self.released.wait()
+        return Empty()
+
+    def _inflate(self, size: int) -> bytes:
+        self.handled += 1
+        return bytes(size)
+
+    def _echo_buffers(self, connection: ServerConnection, correlation_id: int, _: Empty, buffers: list[Any]) -> None:
+        connection.respond(correlation_id, Empty(), buffers)
+
+
+@asynccontextmanager
+async def serving(**options: Any) -> AsyncIterator[EchoServer]:
+    server = EchoServer(**options)
+    await server.listen(HOST, 0)
+    try:
+        yield server
+    finally:
+        server.close()
+
+
+def frame(key: int, message: Any, *buffers: bytes, version: int = 0, correlation_id: int = 7) -> bytes:
+    encoded = msgspec.msgpack.encode(message)
+    head = struct.pack(">hhih3s", key, version, correlation_id, 3, b"raw")
+    head += struct.pack(f">II{len(buffers)}I", len(encoded), len(buffers), *map(len, buffers)) + encoded
+    payload = head + bytes(-(4 + len(head)) % 8) + b"".join(buffers)
+    return struct.pack(">i", len(payload)) + payload
+
+
+class RawClient:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+
+    async def read_frame(self) -> bytes:
+        (size,) = struct.unpack(">i", await self.reader.readexactly(4))
+        return await self.reader.readexactly(size)
+
+    async def receive(self) -> tuple[int, Any, bytes]:
+        """Returns the error code, the message and the bytes of the buffers."""
+        data = await self.read_frame()
+        _, code, message_size, count = struct.unpack_from(">ihII", data)
+        start = 14 + 4 * count
+        message = data[start : start + message_size]
+        buffers = data[len(data) - sum(struct.unpack_from(f">{count}I", data, 14)) :]
+        return code, message.decode() if code else msgspec.msgpack.decode(message), buffers
+
+    async def call(self, request: bytes) -> tuple[int, Any, bytes]:
+        self.writer.write(request)
+        return await self.receive()
+
+    async def wait_closed_by_server(self) -> None:
+        try:
+            assert await self.reader.read() == b""
+        except ConnectionResetError:
+            return
+
+
+@asynccontextmanager
+async def raw_client(server: Server, token: str | None = CLIENT_TOKEN, **options: Any) -> AsyncIterator[RawClient]:
+    client = RawClient(*await asyncio.open_connection(HOST, server.port, **options))
+    try:
+        if token is not None:
+            assert (await client.call(frame(HANDSHAKE.key, [token])))[0] == 0
+        yield client
+    finally:
+        client.writer.transport.abort()
+
+
+async def assert_serves(server: Server) -> None:
+    async with raw_client(server) as client:
+        assert await client.call(frame(ECHO.key, b"hello")) == (0, b"hello", b"")
+
+
+@pytest.mark.parametrize("piece_size", [1, 7, 5000, 10**7])
+@on_both_loops
+async def test_frames_arrive_intact_however_they_are_split(run, piece_size):
+    sizes = [0, 8, 1000] if piece_size < 100 else [0, 65_400, 8, 65_536, 3_000_000, 16]
+    payloads = [bytes([number + 1]) * size for number, size in enumerate(sizes)]
+    stream = b"".join(frame(ECHO_BUFFERS.key, [], payload, b"trailer!") for payload in payloads)
+
+    async def send(client: RawClient) -> None:
+        for start in range(0, len(stream), piece_size):
+            client.writer.write(stream[start : start + piece_size])
+            await asyncio.sleep(0)
+
+    async with serving() as server, raw_client(server) as client:
+        sender = asyncio.ensure_future(send(client))
+        assert [(await client.receive())[2] for _ in payloads] == [payload + b"trailer!" for payload in payloads]
+        await sender
+
+
+@pytest.mark.parametrize(
+    ("token", "request_frame", "error"),
+    [
+        (None, frame(HANDSHAKE.key, ["wrong"]), errors.AuthenticationError),
+        (None, frame(HANDSHAKE.key, [""]), errors.AuthenticationError),
+        (None, frame(ECHO.key, b""), errors.AuthenticationError),
+        (None, frame(HANDSHAKE.key, [CLIENT_TOKEN], version=1), errors.UnsupportedVersion),
+        (None, frame(HANDSHAKE.key, [CLIENT_TOKEN, "another"]), errors.ClusterMismatch),
+        (None, frame(HANDSHAKE.key, [CLIENT_TOKEN, "", 2]), errors.ClusterMismatch),
+        (None, frame(HANDSHAKE.key, [CLIENT_TOKEN, "", -1, "another"]), errors.ClusterMismatch),
+        (None, struct.pack(">i", 500 << 20), errors.ProtocolError),
+        (None, b"GET / HTTP/1.1\r\n\r\n", errors.ProtocolError),
+        (CLIENT_TOKEN, frame(HANDSHAKE.key, [MEMBER_TOKEN]), errors.ProtocolError),
+        (CLIENT_TOKEN, frame(SECRET.key, []), errors.AuthenticationError),
+        (CLIENT_TOKEN, frame(ECHO.key, b"", version=1), errors.UnsupportedVersion),
+        (CLIENT_TOKEN, frame(19_999, b""), errors.UnsupportedVersion),
+        (CLIENT_TOKEN, frame(ECHO.key, {"wrong": "type"}), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">i", 2 << 20), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">i", -1), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">ih", 2, 0), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, 0, 1, -1, 99, 0), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, 0, 1, -1, 0, 2**32 - 1), errors.ProtocolError),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+@on_both_loops
+async def test_invalid_request_gets_an_error_code_and_ends_its_connection(
+    run, monkeypatch, token, request_frame, error
+):
+    monkeypatch.setattr(server_module, "LINGER_S", 0.01)
+    async with serving(max_request_bytes=1 << 20) as server:
+        async with raw_client(server, token) as client:
+            assert (await client.call(request_frame + frame(ECHO.key, b"ignored")))[0] == error.code
+            await client.wait_closed_by_server()
+        await assert_serves(server)
+
+
+@on_both_loops
+async def test_member_token_allows_member_requests(run):
+    async with serving() as server, raw_client(server, MEMBER_TOKEN) as client:
+        assert await client.call(frame(SECRET.key, [])) == (0, "secret", b"")
+
+
+@pytest.mark.parametrize(("version", "code", "trailer"), [(0, 0, 0), (2, 0, 4), (4, 35, 0)])
+@on_both_loops
+async def test_kafka_api_versions_request_is_answered_before_authentication(run, version, code, trailer):
+    async with serving() as server, raw_client(server, token=None) as client:
+        client.writer.write(struct.pack(">ihhih", 10, 18, version, 42, -1))
+        response = await client.read_frame()
+    correlation_id, actual_code, count = struct.unpack_from(">ihi", response)
+    assert (correlation_id, actual_code, len(response)) == (42, code, 10 + 6 * count + trailer)
+    assert {(18, 0, 2), (ECHO.key, 0, 0)} <= set(struct.iter_unpack(">hhh", response[10 : 10 + 6 * count]))
+
+
+@on_both_loops
+async def test_caller_detects_an_unsupported_version_before_sending(run):
+    async with serving() as server:
+        connection = await Connector(MEMBER_TOKEN).connect(HOST, server.port, TIMEOUT_S)
+        with pytest.raises(errors.UnsupportedVersion):
+            await connection.call(Api(ECHO.key, "Echo", bytes, bytes, version=1), b"", TIMEOUT_S)
+        assert await connection.call(ECHO, b"still open", TIMEOUT_S) == b"still open"
+        connection.close()
+
+
+@on_both_loops
+async def test_calls_overlap_time_out_and_fail_with_their_connection(run):
+    async with serving() as server:
+        connection = await Connector(MEMBER_TOKEN).connect(HOST, server.port, TIMEOUT_S)
+        waiting = asyncio.ensure_future(connection.call(WAIT, Empty(), TIMEOUT_S))
+        with pytest.raises(errors.RequestTimeout):
+            await connection.call(WAIT, Empty(), 0.01)
+        assert await connection.call(ECHO, b"overtakes", TIMEOUT_S) == b"overtakes"
+    with pytest.raises(errors.BrokerNotAvailable):
+        await waiting
+
+
+@on_both_loops
+async def test_server_stops_reading_at_the_in_flight_limit(run):
+    async with serving(max_in_flight=3) as server, raw_client(server) as client:
+        client.writer.write(frame(WAIT.key, []) * 10)
+        await assert_serves(server)
+        assert server.handled == 3
+        server.released.set()
+        assert [(await client.receive())[0] for _ in range(10)] == [0] * 10
+
+
+@on_both_loops
+async def test_responses_do_not_pile_up_for_a_client_that_does_not_read(run):
+    async with serving() as server, raw_client(server) as client:
+        client.writer.transport.pause_reading()
+        client.writer.write(frame(INFLATE.key, 1 << 20) * 100)
+        await assert_serves(server)
+        assert 0 < server.handled < 50
+        client.writer.transport.resume_reading()
+        assert [len((await client.receive())[1]) for _ in range(100)] == [1 << 20] * 100
+
+
+@on_both_loops
+async def test_client_that_stalls_in_a_large_request_loses_its_share_of_the_memory(run, monkeypatch):
+    request = frame(ECHO_BUFFERS.key, [], bytes(1 << 20))
+    async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as stalled, raw_client(server) as other:
+        monkeypatch.setattr(server_module, "STALL_TIMEOUT_S", 0.05)
+        stalled.writer.write(request[:1000])
+        await other.call(frame(ECHO.key, b"Small requests need no budget."))
+        monkeypatch.undo()
+        assert len((await other.call(request))[2]) == 1 << 20
+        await stalled.wait_closed_by_server()
+
+
+@on_both_loops
+async def test_connection_without_a_handshake_is_closed(run, monkeypatch):
+    monkeypatch.setattr(server_module, "STALL_TIMEOUT_S", 0.01)
+    async with serving() as server, raw_client(server, token=None) as client:
+        await client.wait_closed_by_server()
+
+
+@on_both_loops
+async def test_flood_of_idle_connections_adds_no_threads_and_displaces_only_itself(run, monkeypatch):
+    monkeypatch.setattr(server_module, "MAX_UNAUTHENTICATED", 100)
+    async with serving() as server, raw_client(server) as client, raw_client(server, token=None) as oldest:
+        threads = set(threading.enumerate())
+        flood = [socket.create_connection((HOST, server.port)) for _ in range(300)]
+        try:
+            await assert_serves(server)
+            await oldest.wait_closed_by_server()
+            assert (await client.call(frame(ECHO.key, b"x")))[0] == 0
+            assert set(threading.enumerate()) <= threads
+        finally:
+            for connection in flood:
+                connection.close()
+
+
+def tls_contexts(name: str = HOST) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    authority = trustme.CA()
+    server, client = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), ssl.create_default_context()
+    authority.issue_cert(name).configure_cert(server)
+    authority.configure_trust(client)
+    return server, client
+
+
+@on_both_loops
+async def test_tls_carries_small_and_large_frames(run):
+    server_tls, client_tls = tls_contexts()
+    payload = bytes(range(256)) * 20_000
+    async with serving(tls=server_tls) as server:
+        async with raw_client(server, ssl=client_tls) as client:
+            client.writer.write((frame(ECHO_BUFFERS.key, [], payload) + frame(ECHO.key, b"small")) * 3)
+            assert [await client.receive() for _ in range(6)] == [(0, [], payload), (0, b"small", b"")] * 3
+        connection = await Connector(MEMBER_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
+        assert await connection.call(ECHO, payload, TIMEOUT_S) == payload
+        connection.close()
+
+
+@on_both_loops
+async def test_tls_listener_rejects_plaintext(run):
+    async with serving(tls=tls_contexts()[0]) as server:
+        with pytest.raises((errors.BrokerNotAvailable, errors.ProtocolError)):
+            await Connector(MEMBER_TOKEN).connect(HOST, server.port, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("fault", ["unknown authority", "wrong name"])
+@on_both_loops
+async def test_connector_rejects_an_untrusted_certificate(run, fault):
+    server_tls, client_tls = tls_contexts("elsewhere.example" if fault == "wrong name" else HOST)
+    if fault == "unknown authority":
+        client_tls = tls_contexts()[1]
+    async with serving(tls=server_tls) as server:
+        with pytest.raises(errors.AuthenticationError):
+            await Connector(MEMBER_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
