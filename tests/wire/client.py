@@ -1,19 +1,20 @@
-"""A raw protocol client that can send invalid requests."""
+"""A protocol client that can send requests that the real clients would not build."""
 
 from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
 from time import time_ns
+from typing import Any
 
 import google_crc32c
 import numpy as np
 import pyarrow as pa
 
+from rayqueue import errors
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import AdminConfig
 from rayqueue.net.blocking import BlockingConnection
-from rayqueue.protocol import api, ipc
 from rayqueue.protocol.batches import decode, unpack_entries
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.replica import (
@@ -22,14 +23,12 @@ from rayqueue.protocol.replica import (
     FetchPart,
     FetchPartition,
     FetchRequest,
-    FetchResponse,
     ProduceBatch,
     ProduceRequest,
-    ProduceResponse,
     ProduceResult,
 )
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
-from rayqueue.testing.inprocess import InProcessCluster
+from rayqueue.testing import InProcessCluster
 
 TIME = time_ns() // 1_000_000  # Retention would delete records with old timestamps.
 TIMEOUT_S = 30.0
@@ -43,8 +42,29 @@ def records(values: list[bytes], time: int = TIME) -> pa.RecordBatch:
     return pa.record_batch(columns, schema=DEFAULT_SCHEMA)
 
 
+def compress(batch: pa.RecordBatch, codec: str) -> pa.Buffer:
+    """Returns the IPC message of a batch with a compressed body."""
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
+        writer.write_batch(batch)
+        end = sink.tell()
+    schema_size = batch.schema.serialize().size
+    return sink.getvalue().slice(schema_size, end - schema_size)
+
+
 def random_values(count: int, size: int = 100) -> list[bytes]:
     return [os.urandom(size) for _ in range(count)]
+
+
+def crc_of(message: pa.Buffer) -> int:
+    """Returns the CRC that a producer sends with a message. It also accepts bytes that are no valid message."""
+    data = message.to_pybytes()
+    body_start = 8 + int.from_bytes(data[4:8], "little")
+    return google_crc32c.extend(google_crc32c.value(data[body_start:]), data[:body_start])
+
+
+def error_of(result: ProduceResult | FetchPart) -> type[errors.RayQueueError] | None:
+    return type(errors.from_code(result.error, "")) if result.error else None
 
 
 @dataclass
@@ -52,9 +72,9 @@ class Batch:
     """A serialized batch and its header fields, which a test can falsify."""
 
     topic_id: bytes
-    partition: int
-    row: pa.Buffer
-    record_count: int
+    message: pa.Buffer
+    record_count: int = 1
+    partition: int = 0
     producer: tuple[int, int, int] = (-1, -1, -1)
     leader_epoch: int = -1
     time: int = TIME
@@ -62,58 +82,43 @@ class Batch:
     crc: int | None = None
 
     def header(self) -> ProduceBatch:
-        crc = self.crc
-        if crc is None:
-            message = ipc.split_message(self.row)
-            crc = ipc.wire_crc(message, google_crc32c.value(message.body))
-        return ProduceBatch(
-            self.topic_id,
-            self.partition,
-            self.leader_epoch,
-            *self.producer,
-            self.record_count,
-            self.time,
-            self.time,
-            self.attributes,
-            crc,
-        )
+        crc = crc_of(self.message) if self.crc is None else self.crc
+        location = self.topic_id, self.partition, self.leader_epoch
+        return ProduceBatch(*location, *self.producer, self.record_count, self.time, self.time, self.attributes, crc)
+
+
+def batch_of(topic: TopicInfo, values: list[bytes], **fields: Any) -> Batch:
+    return Batch(topic.topic_id, records(values).serialize(), len(values), **fields)
 
 
 @dataclass
 class Reader:
     """A fetch connection and the records that it has received."""
 
-    exchange: BlockingConnection
-    schema: pa.Schema
-    parts: list[FetchPart] = field(default_factory=list)
+    connection: BlockingConnection
     values: list[bytes] = field(default_factory=list)
-    offsets: list[int] = field(default_factory=list)
 
-    def step(self) -> FetchPart:
-        """Receives one response and returns its first part."""
-        message, rows = self.exchange.receive()
-        response = api.decode(message, FetchResponse)
-        self.parts += response.parts
-        for part, row in zip(response.parts, rows, strict=False):
-            entries = unpack_entries(part.entries)
-            for entry, batch in zip(entries, decode(row, entries, self.schema), strict=True):
+    def receive(self) -> list[FetchPart]:
+        """Receives one response and returns its parts."""
+        message, buffers = self.connection.receive()
+        parts = FETCH.decode_response(message).parts
+        for part, data in zip(parts, buffers, strict=False):
+            for batch in decode(data, unpack_entries(part.entries), DEFAULT_SCHEMA):
                 self.values += batch.column("value").to_pylist()
-                self.offsets += range(int(entry["base_offset"]), int(entry["last_offset"]) + 1)
-        return response.parts[0]
+        return parts
 
-    def until(self, count: int) -> None:
+    def receive_values(self, count: int) -> None:
         """Reads until it has received `count` values."""
         while len(self.values) < count:
-            self.step()
+            self.receive()
 
 
 class WireClient:
-    """Opens raw connections to an in-process cluster."""
+    """Opens connections to the leaders of an in-process cluster, with the rights of a client."""
 
     def __init__(self, cluster: InProcessCluster) -> None:
-        self.cluster = cluster
         self.client = ClusterClient(AdminConfig.parse({"bootstrap.servers": cluster.bootstrap_servers}))
-        self._exchanges: list[BlockingConnection] = []
+        self._connections: list[BlockingConnection] = []
 
     def create(self, name: str, partitions: int = 1, **configs: str) -> TopicInfo:
         spec = TopicSpec(name, partitions, -1, {k.replace("_", "."): v for k, v in configs.items()}, b"", "")
@@ -122,38 +127,33 @@ class WireClient:
         self.client.refresh([name], min_index=response.index)
         return self.client.topic(name, refresh=True)
 
-    def open(self, kind: str, topic: TopicInfo, partition: int = 0, client_id: str = "") -> BlockingConnection:
+    def connect(self, topic: TopicInfo, partition: int = 0) -> BlockingConnection:
         info = self.client.topic(topic.name, refresh=True).partitions[partition]
-        exchange = self.client.channel(info.host, info.port).connect(TIMEOUT_S, client_id=client_id)
-        self._exchanges.append(exchange)
-        return exchange
+        connection = self.client.channel(info.host, info.port).connect(TIMEOUT_S, small_requests=False)
+        self._connections.append(connection)
+        return connection
 
-    def batch(self, topic: TopicInfo, values: list[bytes], partition: int = 0, **fields: object) -> Batch:
-        row = records(values, int(fields.get("time", TIME))).serialize()  # type: ignore[call-overload]
-        return Batch(topic.topic_id, partition, row, len(values), **fields)  # type: ignore[arg-type]
-
-    def subscribe(self, topic: TopicInfo, offset: int, partition: int = 0, credit: int = 1 << 30) -> Reader:
-        exchange = self.open("fetch", topic, partition)
-        wanted = FetchPartition(1, topic.topic_id, partition, offset, -1, False)
-        exchange.send(FETCH, FetchRequest([wanted], [], credit))
-        return Reader(exchange, DEFAULT_SCHEMA)
+    def subscribe(self, topic: TopicInfo, offset: int, credit: int = 1 << 30) -> Reader:
+        connection = self.connect(topic)
+        connection.send(FETCH, FetchRequest([FetchPartition(1, topic.topic_id, 0, offset, -1, False)], [], credit))
+        return Reader(connection)
 
     def close(self) -> None:
-        for exchange in self._exchanges:
-            exchange.close()
+        for connection in self._connections:
+            connection.close()
         self.client.close()
 
 
-def send(exchange: BlockingConnection, batches: list[Batch], correlation: int = 0, acks: int = -1) -> None:
-    request = ProduceRequest(correlation, acks, [batch.header() for batch in batches])
-    exchange.send(PRODUCE, request, [batch.row for batch in batches])
+def send(connection: BlockingConnection, batches: list[Batch], acks: int = -1, timeout_ms: int = 30_000) -> None:
+    request = ProduceRequest(acks, timeout_ms, [batch.header() for batch in batches])
+    connection.send(PRODUCE, request, [batch.message for batch in batches])
 
 
-def answer(exchange: BlockingConnection) -> ProduceResponse:
-    return api.decode(exchange.receive()[0], ProduceResponse)
+def receive_results(connection: BlockingConnection) -> list[ProduceResult]:
+    return PRODUCE.decode_response(connection.receive_within(TIMEOUT_S)).results
 
 
-def produce(exchange: BlockingConnection, batch: Batch) -> ProduceResult:
+def produce(connection: BlockingConnection, batch: Batch, **options: Any) -> ProduceResult:
     """Sends one batch and waits for its result."""
-    send(exchange, [batch])
-    return answer(exchange).results[0]
+    send(connection, [batch], **options)
+    return receive_results(connection)[0]

@@ -1,0 +1,110 @@
+"""Fetch sessions reject invalid requests, respect the reader's credit, and cannot redirect a consumer."""
+
+from __future__ import annotations
+
+import pytest
+
+from rayqueue import Consumer, errors
+from rayqueue.net.addresses import is_local_directory
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.batch_header import COMPRESSION_CODES
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import FETCH, LOCATE_DATA, PING, FetchPartition, FetchRequest
+from rayqueue.replication.fetch_session import ConsumerSubscription
+from rayqueue.storage.mapped import MappedLog
+from tests.wire.client import (
+    TIMEOUT_S,
+    Batch,
+    Reader,
+    WireClient,
+    batch_of,
+    compress,
+    error_of,
+    produce,
+    random_values,
+    records,
+)
+
+
+def test_offset_outside_the_log_is_rejected_with_the_valid_range(wire: WireClient, topic: TopicInfo):
+    produce(wire.connect(topic), batch_of(topic, [b"a", b"b"]))
+    for offset in (-1, 3, 10**12):
+        (part,) = wire.subscribe(topic, offset).receive()
+        assert (error_of(part), part.log_start, part.high_watermark) == (errors.OffsetOutOfRange, 0, 2)
+
+
+def test_each_invalid_partition_of_a_fetch_gets_its_own_error(wire: WireClient, topic: TopicInfo):
+    reader = Reader(wire.connect(topic))
+    wanted = [
+        FetchPartition(1, b"?" * 16, 0, 0, -1, False),
+        FetchPartition(2, topic.topic_id, 0, 0, 99, False),
+        FetchPartition(3, topic.topic_id, 0, 0, -1, False),
+        FetchPartition(3, topic.topic_id, 1, 0, -1, False),
+    ]
+    reader.connection.send(FETCH, FetchRequest(wanted, [], 1))
+    assert {(part.subscription, error_of(part)) for part in reader.receive()} == {
+        (1, errors.UnknownTopicOrPartition),
+        (2, errors.FencedLeaderEpoch),
+        (3, None),
+        (3, errors.ProtocolError),
+    }
+
+
+def test_consumer_that_stops_reading_blocks_no_other_client(wire: WireClient, topic: TopicInfo):
+    connection, batch = wire.connect(topic), batch_of(topic, random_values(5000))
+    for _ in range(20):
+        assert not produce(connection, batch).error
+    wire.subscribe(topic, 0)  # It requests the whole log and never reads it.
+    wire.subscribe(topic, 0).receive_values(100_000)
+    assert produce(connection, batch_of(topic, [b"next"])).base_offset == 100_000
+
+
+@pytest.mark.parametrize("subscribe_first", [False, True], ids=["from disk", "from memory"])
+def test_credit_counts_decompressed_bytes(wire: WireClient, topic: TopicInfo, subscribe_first):
+    size, connection = 500_000, wire.connect(topic)
+    batch = Batch(topic.topic_id, compress(records([bytes(size)]), "zstd"), attributes=COMPRESSION_CODES["zstd"])
+    reader = wire.subscribe(topic, 0, credit=size) if subscribe_first else None
+    for _ in range(10):
+        assert not produce(connection, batch).error
+    reader = reader or wire.subscribe(topic, 0, credit=size)
+
+    for expected in (1, 2):
+        reader.receive_values(expected)
+        reader.connection.send(FETCH, FetchRequest([], [], 0))
+        while PING not in [part.subscription for part in reader.receive()]:
+            continue
+        assert len(reader.values) == expected
+        reader.connection.send(FETCH, FetchRequest([], [], size))
+
+
+def test_only_a_directory_with_the_nonce_file_counts_as_local(wire: WireClient, topic: TopicInfo, tmp_path):
+    directory = wire.connect(topic).call(LOCATE_DATA, Empty(), TIMEOUT_S)
+    (tmp_path / "nonce-").mkdir()
+    assert is_local_directory(directory.path, directory.nonce)
+    assert not is_local_directory(str(tmp_path), directory.nonce)
+    assert not is_local_directory(str(tmp_path), f"/../../../../../../../../{__file__}")
+
+
+def test_consumer_does_not_map_a_directory_outside_the_brokers(cluster, wire, topic: TopicInfo, tmp_path, monkeypatch):
+    produce(wire.connect(topic), batch_of(topic, [b"a"]))
+    real_part, mapped, redirected = ConsumerSubscription.part, [], []
+
+    def redirect(subscription, batches):
+        part = real_part(subscription, batches)
+        if part is not None and part.path and not redirected:
+            part.path = f"{part.path}/../../../..{tmp_path}"
+            redirected.append(part.path)
+        return part
+
+    def record_path(log, path, *args, **kwargs):
+        mapped.append(str(path))
+        real_init(log, path, *args, **kwargs)
+
+    real_init = MappedLog.__init__
+    monkeypatch.setattr(ConsumerSubscription, "part", redirect)
+    monkeypatch.setattr(MappedLog, "__init__", record_path)
+    with Consumer(bootstrap_servers=cluster.bootstrap_servers) as consumer:
+        consumer.assign([(topic.name, 0, 0)])
+        with pytest.raises(errors.ProtocolError):
+            consumer.poll(TIMEOUT_S)
+    assert redirected and not mapped
