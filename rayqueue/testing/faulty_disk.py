@@ -29,7 +29,7 @@ class FaultyDisk(OsFiles):
             self._errno = 0
 
     @contextmanager
-    def hanging(self) -> Iterator[None]:
+    def hanging(self, only_fsync: bool = False) -> Iterator[None]:
         """Blocks writes and fsyncs. They complete normally after the block."""
         self._responsive.clear()
         try:

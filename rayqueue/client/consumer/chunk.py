@@ -99,7 +99,7 @@ class LogChunk:
 
     Attributes:
         base_offset, next_offset: the first batch's first offset, the last one's last offset + 1.
-        size: bytes of the messages.
+        size: The bytes that the messages count toward the fetch limits, which is their decompressed size.
     """
 
     __slots__ = (
@@ -118,7 +118,9 @@ class LogChunk:
         "size",
     )
 
-    def __init__(self, data: pa.Buffer, entries: Entries, check_crcs: bool, entries_checked: bool = False) -> None:
+    def __init__(
+        self, data: pa.Buffer, entries: Entries, check_crcs: bool, entries_checked: bool = False, size: int = 0
+    ) -> None:
         """check_crcs: of messages and entries; entries_checked: those of the entries have been looked at already."""
         self._data = data
         self._entries = entries
@@ -132,16 +134,16 @@ class LogChunk:
         self._position: int = self._fields[0][_POSITION]
         self.base_offset: int = self._fields[0][_BASE]
         self.next_offset = self._last[-1] + 1
-        self.size = int(data.size)
+        self.size = size or int(data.size)
         self.last_run: Run | None = None
 
     def size_before(self, offset: int) -> int:
-        """Bytes of the batches that end before `offset`."""
-        return self._start(bisect_left(self._last, offset))
+        """Returns the share of `size` that belongs to the batches that end before `offset`."""
+        return self._start(bisect_left(self._last, offset)) * self.size // max(1, self._data.size)
 
     def _start(self, index: int) -> int:
         """Where in the data a batch begins; behind the last one, where they end."""
-        return self._fields[index][_POSITION] - self._position if index < len(self._fields) else self.size
+        return self._fields[index][_POSITION] - self._position if index < len(self._fields) else self._data.size
 
     def _kind(self, index: int) -> tuple[int, int]:
         """What batches of one run have in common."""

@@ -147,8 +147,8 @@ class Engine:
                         if data is None:
                             self.machine.on_part(endpoint, part, None, 0, now)
                         else:
-                            chunk = LogChunk(data, unpack_entries(part.entries), self.config.check_crcs)
-                            self.machine.on_part(endpoint, part, chunk, data.size, now)
+                            chunk = LogChunk(data, unpack_entries(part.entries), self.config.check_crcs, size=part.cost)
+                            self.machine.on_part(endpoint, part, chunk, chunk.size, now)
             case Opened(stream, endpoint, local):
                 if self._streams.get(endpoint) is stream:
                     self.inbox.watch(stream)
