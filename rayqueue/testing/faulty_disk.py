@@ -16,6 +16,7 @@ class FaultyDisk(OsFiles):
 
     def __init__(self) -> None:
         self._errno = 0
+        self._writes_hang = False
         self._responsive = threading.Event()
         self._responsive.set()
 
@@ -30,7 +31,8 @@ class FaultyDisk(OsFiles):
 
     @contextmanager
     def hanging(self, only_fsync: bool = False) -> Iterator[None]:
-        """Blocks writes and fsyncs. They complete normally after the block."""
+        """Blocks writes and fsyncs, or only the latter. They complete normally after the block."""
+        self._writes_hang = not only_fsync
         self._responsive.clear()
         try:
             yield
@@ -38,7 +40,8 @@ class FaultyDisk(OsFiles):
             self._responsive.set()
 
     def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
-        self._responsive.wait()
+        if self._writes_hang:
+            self._responsive.wait()
         if code := self._errno:
             raise OSError(code, os.strerror(code), file.path)
         return super().write(file, pieces)
