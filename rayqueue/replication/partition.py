@@ -303,14 +303,8 @@ class Partition:
         return self._fetch_error if self._fetch_failures and failing_s >= FETCH_ERROR_REPORT_DELAY_S else ""
 
     @property
-    def _candidates(self) -> set[int]:
-        """The replicas that may hold every committed record."""
-        record = self.record
-        return {*record.isr, *record.elr, *(replica.broker_id for replica in record.unclean)}
-
-    @property
     def _has_other_copy(self) -> bool:
-        return bool(self._candidates - {self._context.broker_id})
+        return bool(self.record.candidates - {self._context.broker_id})
 
     def not_leader_error(self) -> RayQueueError:
         """Returns the error for a request that needs the leader, while this replica does not serve as one."""
@@ -1083,7 +1077,7 @@ class Partition:
         """Returns whether another replica leads, and no leader can still count on this one's acknowledgements."""
         record, broker_id = self.record, self._context.broker_id
         has_other_leader = record.leader not in (NO_LEADER, broker_id)
-        return has_other_leader and broker_id not in self._candidates and record.leader_epoch > self.leader_epoch
+        return has_other_leader and broker_id not in record.candidates and record.leader_epoch > self.leader_epoch
 
     async def _quarantine(self) -> None:
         context, log = self._context, self.log
@@ -1197,7 +1191,7 @@ class Partition:
         record, broker_id, log = self.record, self._context.broker_id, self.log
         is_listed_offline = self._context.incarnation in record.offline
         if self.suspect:
-            is_counted_on = broker_id in self._candidates or record.leader_epoch <= self.leader_epoch
+            is_counted_on = broker_id in record.candidates or record.leader_epoch <= self.leader_epoch
             if broker_id not in record.suspect or (is_counted_on and self._has_other_copy):
                 self._controller.resign(Resignation(*self.key, record.leader_epoch, ResignReason.SUSPECT))
         elif log is None:
