@@ -7,7 +7,6 @@ import re
 import shutil
 import threading
 import time
-import uuid
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -19,24 +18,23 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from rayqueue.actors.actor import ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.driver import die
+from rayqueue.actors.coordinator_directory import CoordinatorIdentity
+from rayqueue.actors.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
-from rayqueue.actors.processes.directory_files import CoordinatorIdentity, read_json, write_json
-from rayqueue.actors.replication.giving_way import GivesWay
-from rayqueue.actors.replication.partition_directories import NAME_MAX
-from rayqueue.actors.replication.replica_host import ReplicaHost
-from rayqueue.actors.replication.start_mark import Mark
+from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.batches import ENTRY
+from rayqueue.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
-from rayqueue.testing.faulty_network import CLIENT, FaultyNetwork, Node, running_as
+from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node, running_as
 from rayqueue.testing.waiting import POLL_INTERVAL_S
 
 HOST = "127.0.0.1"
@@ -84,9 +82,10 @@ class InProcessCluster:
         self._coordinator_count = coordinators
         self._pool_size = replicas
         self._cluster_id = ""
+        self._member_token = ""
         self._coordinators: dict[int, Coordinator] = {}
         self._brokers: dict[int, Broker] = {}
-        self._replicas: dict[tuple[int, int], ReplicaHost] = {}  # By broker id and slot.
+        self._replicas: dict[tuple[int, int], PartitionReplica] = {}  # By broker id and slot.
         self._groups: dict[int, GroupCoordinator] = {}
         self._stopped: set[tuple[int, int]] = set()  # The slots that their broker must not restart.
         self._starting = threading.Lock()  # A broker's thread and the test can start the same slot concurrently.
@@ -131,11 +130,11 @@ class InProcessCluster:
         self._network.attach()
         identity = read_json(self.data_dir / "coordinator-0" / "identity.json", CoordinatorIdentity)
         self._cluster_id = identity.cluster_id if identity else ""
+        self._member_token = read_token(self.data_dir / MEMBER_TOKEN_FILE) or new_token()
         first = self._launch_coordinator(0)
         if not self._cluster_id:
             _wait_until_ready(first, timeout_s)
-            with running_as(Node("coordinator", 0)):
-                self._cluster_id = first.format(uuid.uuid4().hex)
+            self._cluster_id = first.format()
         # A coordinator can only become ready together with a majority, so launch all of them before waiting.
         for coordinator_id in range(1, self._coordinator_count):
             self._launch_coordinator(coordinator_id)
@@ -168,8 +167,7 @@ class InProcessCluster:
         The broker first hands the partitions that it leads to other replicas, as it does in a rolling restart.
         """
         self._stopped |= self._slots(broker_id)
-        with running_as(Node("broker", broker_id)):
-            self._brokers[broker_id].leave()
+        self._brokers[broker_id].controlled_shutdown()
         self._brokers.pop(broker_id).stop()
         if broker_id in self._groups:
             self._groups.pop(broker_id).stop()
@@ -240,17 +238,21 @@ class InProcessCluster:
     def failing_disk(self, broker_id: int) -> AbstractContextManager[None]:
         """Makes every write and fsync of a broker's partitions fail with `EIO` for the duration of a `with` block.
 
-        A replica does not trust its log after such an error. To recover the broker, call `stop_replica` and
-        `start_replica` after the block.
+        A replica does not trust its log after such an error. After the block, it copies the partition from another
+        replica. The only replica of a partition stays offline until you restart it.
         """
         return self._disks[broker_id].failing(errno.EIO)
 
-    def hanging_disk(self, broker_id: int) -> AbstractContextManager[None]:
+    def hanging_disk(self, broker_id: int, only_fsync: bool = False) -> AbstractContextManager[None]:
         """Blocks every write and fsync of a broker's partitions for the duration of a `with` block.
 
         The blocked operations complete when the block ends. Do not stop the broker inside the block.
+
+        Args:
+            broker_id: The broker whose disk hangs.
+            only_fsync: Whether writes to the page cache still complete.
         """
-        return self._disks[broker_id].hanging()
+        return self._disks[broker_id].hanging(only_fsync)
 
     def power_off(self, broker_id: int, lost_records: int = 0) -> None:
         """Stops a broker's replica actors as if the machine had lost power. Restart them with `start_replica`.
@@ -260,18 +262,18 @@ class InProcessCluster:
             lost_records: The number of records at the end of each partition that had not reached the disk. A batch
                 is lost as a whole.
         """
-        slots = range(self._pool_size)
-        partitions = [partition for slot in slots for partition in self._replicas[broker_id, slot].partitions]
-        for slot in slots:
+        for slot in range(self._pool_size):
+            replica = self._replicas[broker_id, slot]
+            partitions = list(replica.manager.partitions.values()) if replica.manager else []
             self.stop_replica(broker_id, slot)
-        for partition in partitions:
-            directory = str(partition.directory)
-            log = Log.open(OsFiles(), directory, partition.schema, partition.config, marker_path(directory), True)
-            log.truncate(max(log.start_offset, log.end_offset - lost_records))
-            log.close()
-        for path in (self.data_dir / str(broker_id)).glob("starts/*/replica-*"):
-            if (mark := read_json(path, Mark)) is not None:
-                write_json(path, msgspec.structs.replace(mark, boot_id="before the power loss", stopped=False))
+            for partition in partitions:
+                directory, schema = partition.directory, partition.topic.schema
+                log = Log.open(OsFiles(), directory, schema, partition.config, marker_path(directory), unclean=True)
+                log.truncate(max(log.start_offset, log.end_offset - lost_records))
+                log.close()
+            path = shutdown_file(replica.options, replica.slot)
+            if (state := read_json(path, ShutdownState)) is not None:
+                write_json(path, msgspec.structs.replace(state, boot_id="before the power loss", stopped=False))
 
     # Damaged files
 
@@ -340,71 +342,60 @@ class InProcessCluster:
 
     def _launch_coordinator(self, coordinator_id: int) -> Coordinator:
         options = CoordinatorOptions(
-            "inprocess",
-            str(self.data_dir),
-            HOST,
-            HOST,
-            self._config,
-            node_id=f"node-{coordinator_id}",
-            coordinator_id=coordinator_id,
-            cluster_id=self._cluster_id,
-            peers=self._coordinator_addresses(),
+            **self._common_options(coordinator_id), coordinator_id=coordinator_id, peers=self._coordinator_addresses()
         )
-        with running_as(Node("coordinator", coordinator_id)):
-            self._coordinators[coordinator_id] = Coordinator(options)
+        connector = partial(FaultyConnector, self._network, Node("coordinator", coordinator_id))
+        self._coordinators[coordinator_id] = Coordinator(options, connector_factory=connector)
         return self._coordinators[coordinator_id]
 
-    def _coordinator_addresses(self) -> tuple[tuple[int, tuple[str, int]], ...]:
-        return tuple((number, (HOST, one.port)) for number, one in self._coordinators.items() if one.port)
+    def _coordinator_addresses(self) -> dict[int, tuple[str, int]]:
+        return {number: (HOST, one.port) for number, one in self._coordinators.items() if one.port}
+
+    def _common_options(self, node: int) -> dict[str, Any]:
+        return {
+            "name": "inprocess",
+            "cluster_id": self._cluster_id,
+            "config": self._config,
+            "data_dir": str(self.data_dir),
+            "listen_host": HOST,
+            "advertised_host": HOST,
+            "member_token": self._member_token,
+            "node_id": f"node-{node}",
+        }
+
+    def _broker_connector(self, broker_id: int) -> ConnectorFactory:
+        return partial(FaultyConnector, self._network, Node("broker", broker_id))
 
     def _launch_broker(self, broker_id: int) -> None:
         options = BrokerOptions(
-            name="inprocess",
-            cluster_id=self._cluster_id,
+            **self._common_options(broker_id),
             broker_id=broker_id,
-            data_dir=str(self.data_dir),
-            listen_host=HOST,
-            advertised_host=HOST,
-            coordinators=tuple(address for _, address in self._coordinator_addresses()),
-            token=None,
-            config=self._config,
-            node_id=f"node-{broker_id}",
+            coordinators=tuple(self._coordinator_addresses().values()),
             pool_size=self._pool_size,
         )
-        with running_as(Node("broker", broker_id)):
-            self._brokers[broker_id] = Broker(
-                options, partial(self._launch_replica, options), partial(self._launch_group_coordinator, options)
-            )
+        self._brokers[broker_id] = Broker(
+            options,
+            partial(self._launch_replica, options),
+            partial(self._launch_group_coordinator, options),
+            connector_factory=self._broker_connector(broker_id),
+        )
 
     def _launch_replica(self, options: BrokerOptions, slot: int) -> None:
         key = (options.broker_id, slot)
         with self._starting:
             if key not in self._stopped and key not in self._replicas:
-                self._replicas[key] = self._new_replica(options, slot)
-
-    def _new_replica(self, options: BrokerOptions, slot: int) -> ReplicaHost:
-        on_failure = partial(self._on_replica_failure, (options.broker_id, slot))
-        with running_as(Node("broker", options.broker_id)):
-            return ReplicaHost(options, slot, on_failure, files=self._disks[options.broker_id])
-
-    def _on_replica_failure(self, key: tuple[int, int], error: BaseException) -> None:
-        """Restarts a replica actor that exits to recover its log, as Ray would. Other failures end the process."""
-        if not isinstance(error, GivesWay):
-            die(error)
-        threading.Thread(target=self._restart_replica, args=(key, self._replicas.get(key)), daemon=True).start()
-
-    def _restart_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
-        with self._starting:
-            if old is None or key in self._stopped or self._replicas.get(key) is not old:
-                return
-            old.stop()
-            self._replicas[key] = self._new_replica(old.options, old.slot)
+                self._replicas[key] = PartitionReplica(
+                    options,
+                    slot,
+                    files=self._disks[options.broker_id],
+                    connector_factory=self._broker_connector(options.broker_id),
+                )
 
     def _launch_group_coordinator(self, options: BrokerOptions) -> None:
         broker_id = options.broker_id
         with self._starting, running_as(Node("broker", broker_id)):
             if (broker_id, GROUP_COORDINATOR_SLOT) not in self._stopped and broker_id not in self._groups:
-                self._groups[broker_id] = GroupCoordinator(options)
+                self._groups[broker_id] = GroupCoordinator(options, connector_factory=self._broker_connector(broker_id))
 
     def _wait_for_brokers(self, timeout_s: float) -> None:
         for broker in self._brokers.values():
@@ -415,7 +406,7 @@ class InProcessCluster:
             _wait_until_ready(self._replicas[key], timeout_s)
 
     def _all_coordinators_vote(self) -> bool:
-        return all(len(one.quorum.membership.voters) >= self._coordinator_count for one in self._coordinators.values())
+        return all(len(one.quorum_status().membership.voters) >= self._coordinator_count for one in self._coordinators.values())
 
     def _slots(self, broker_id: int) -> set[tuple[int, int]]:
         return {(broker_id, slot) for slot in (GROUP_COORDINATOR_SLOT, *range(self._pool_size))}
@@ -429,11 +420,11 @@ class InProcessCluster:
         return nodes.get(port)
 
     def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
-        name = re.compile(rf"{re.escape(topic[:NAME_MAX])}-[0-9a-f]{{32}}-{partition}")
+        name = re.compile(rf"{re.escape(topic[:MAX_TOPIC_NAME_IN_PATH])}-[0-9a-f]{{32}}-{partition}")
         return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
 
 
-def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | ReplicaHost, timeout_s: float) -> None:
+def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | PartitionReplica, timeout_s: float) -> None:
     if not server.ready.wait(timeout_s):
         raise RequestTimeout(f"{server!r} did not become ready within {timeout_s:g} s: {server.report()}")
 
