@@ -210,7 +210,7 @@ class GroupCoordinator:
             place,
             incarnation=self.incarnation,
             cluster_id=self.options.cluster_id,
-            token=self.options.token,
+            token=self.options.member_token,
             took_over=self._took_over,
             post=self._driver.submit,
             lost=self._lost,
