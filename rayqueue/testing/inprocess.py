@@ -25,17 +25,14 @@ from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
-from rayqueue.actors.process import exit_process
-from rayqueue.actors.replication.giving_way import GivesWay
-from rayqueue.actors.replication.partition_directories import NAME_MAX
-from rayqueue.actors.replication.replica_host import ReplicaHost
-from rayqueue.actors.replication.start_mark import Mark
+from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
 from rayqueue.net.addresses import format_addresses
-from rayqueue.protocol.index_entries import ENTRY
+from rayqueue.protocol.batches import ENTRY
+from rayqueue.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.storage.files import OsFiles
-from rayqueue.storage.log import Log
+from rayqueue.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
 from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node, running_as
 from rayqueue.testing.waiting import POLL_INTERVAL_S
@@ -88,7 +85,7 @@ class InProcessCluster:
         self._member_token = ""
         self._coordinators: dict[int, Coordinator] = {}
         self._brokers: dict[int, Broker] = {}
-        self._replicas: dict[tuple[int, int], ReplicaHost] = {}  # By broker id and slot.
+        self._replicas: dict[tuple[int, int], PartitionReplica] = {}  # By broker id and slot.
         self._groups: dict[int, GroupCoordinator] = {}
         self._stopped: set[tuple[int, int]] = set()  # The slots that their broker must not restart.
         self._starting = threading.Lock()  # A broker's thread and the test can start the same slot concurrently.
@@ -241,17 +238,21 @@ class InProcessCluster:
     def failing_disk(self, broker_id: int) -> AbstractContextManager[None]:
         """Makes every write and fsync of a broker's partitions fail with `EIO` for the duration of a `with` block.
 
-        A replica does not trust its log after such an error. To recover the broker, call `stop_replica` and
-        `start_replica` after the block.
+        A replica does not trust its log after such an error. After the block, it copies the partition from another
+        replica. The only replica of a partition stays offline until you restart it.
         """
         return self._disks[broker_id].failing(errno.EIO)
 
-    def hanging_disk(self, broker_id: int) -> AbstractContextManager[None]:
+    def hanging_disk(self, broker_id: int, only_fsync: bool = False) -> AbstractContextManager[None]:
         """Blocks every write and fsync of a broker's partitions for the duration of a `with` block.
 
         The blocked operations complete when the block ends. Do not stop the broker inside the block.
+
+        Args:
+            broker_id: The broker whose disk hangs.
+            only_fsync: Whether writes to the page cache still complete.
         """
-        return self._disks[broker_id].hanging()
+        return self._disks[broker_id].hanging(only_fsync)
 
     def power_off(self, broker_id: int, lost_records: int = 0) -> None:
         """Stops a broker's replica actors as if the machine had lost power. Restart them with `start_replica`.
@@ -261,17 +262,18 @@ class InProcessCluster:
             lost_records: The number of records at the end of each partition that had not reached the disk. A batch
                 is lost as a whole.
         """
-        slots = range(self._pool_size)
-        partitions = [partition for slot in slots for partition in self._replicas[broker_id, slot].partitions]
-        for slot in slots:
+        for slot in range(self._pool_size):
+            replica = self._replicas[broker_id, slot]
+            partitions = list(replica.manager.partitions.values()) if replica.manager else []
             self.stop_replica(broker_id, slot)
-        for partition in partitions:
-            log = Log.open(OsFiles(), str(partition.directory), partition.schema, partition.config)
-            log.truncate(max(log.log_start_offset, log.log_end_offset - lost_records))
-            log.close()
-        for path in (self.data_dir / str(broker_id)).glob("starts/*/replica-*"):
-            if (mark := read_json(path, Mark)) is not None:
-                write_json(path, msgspec.structs.replace(mark, boot_id="before the power loss", stopped=False))
+            for partition in partitions:
+                directory, schema = partition.directory, partition.topic.schema
+                log = Log.open(OsFiles(), directory, schema, partition.config, marker_path(directory), unclean=True)
+                log.truncate(max(log.start_offset, log.end_offset - lost_records))
+                log.close()
+            path = shutdown_file(replica.options, replica.slot)
+            if (state := read_json(path, ShutdownState)) is not None:
+                write_json(path, msgspec.structs.replace(state, boot_id="before the power loss", stopped=False))
 
     # Damaged files
 
@@ -382,31 +384,12 @@ class InProcessCluster:
         key = (options.broker_id, slot)
         with self._starting:
             if key not in self._stopped and key not in self._replicas:
-                self._replicas[key] = self._new_replica(options, slot)
-
-    def _new_replica(self, options: BrokerOptions, slot: int) -> ReplicaHost:
-        on_failure = partial(self._on_replica_failure, (options.broker_id, slot))
-        with running_as(Node("broker", options.broker_id)):
-            return ReplicaHost(
-                options,
-                slot,
-                on_failure,
-                files=self._disks[options.broker_id],
-                connector_factory=self._broker_connector(options.broker_id),
-            )
-
-    def _on_replica_failure(self, key: tuple[int, int], error: BaseException) -> None:
-        """Restarts a replica actor that exits to recover its log, as Ray would. Other failures end the process."""
-        if not isinstance(error, GivesWay):
-            exit_process(error)
-        threading.Thread(target=self._restart_replica, args=(key, self._replicas.get(key)), daemon=True).start()
-
-    def _restart_replica(self, key: tuple[int, int], old: ReplicaHost | None) -> None:
-        with self._starting:
-            if old is None or key in self._stopped or self._replicas.get(key) is not old:
-                return
-            old.stop()
-            self._replicas[key] = self._new_replica(old.options, old.slot)
+                self._replicas[key] = PartitionReplica(
+                    options,
+                    slot,
+                    files=self._disks[options.broker_id],
+                    connector_factory=self._broker_connector(options.broker_id),
+                )
 
     def _launch_group_coordinator(self, options: BrokerOptions) -> None:
         broker_id = options.broker_id
@@ -439,11 +422,11 @@ class InProcessCluster:
         return nodes.get(port)
 
     def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
-        name = re.compile(rf"{re.escape(topic[:NAME_MAX])}-[0-9a-f]{{32}}-{partition}")
+        name = re.compile(rf"{re.escape(topic[:MAX_TOPIC_NAME_IN_PATH])}-[0-9a-f]{{32}}-{partition}")
         return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
 
 
-def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | ReplicaHost, timeout_s: float) -> None:
+def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | PartitionReplica, timeout_s: float) -> None:
     if not server.ready.wait(timeout_s):
         raise RequestTimeout(f"{server!r} did not become ready within {timeout_s:g} s: {server.report()}")
 

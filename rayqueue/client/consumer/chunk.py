@@ -9,11 +9,25 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord
-from rayqueue.protocol.batch_header import CONTROL_BATCH, LOG_APPEND_TIME, SPARSE_BATCH
-from rayqueue.protocol.batches import check_crc, decode, read_records
-from rayqueue.protocol.index_entries import ENTRY_FIELDS, ENTRY_SIZE, Entries, is_sound
+from rayqueue.protocol.batch_header import (
+    CONTROL_BATCH,
+    ENTRY_FIELDS,
+    ENTRY_SIZE,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    entry_is_valid,
+)
+from rayqueue.protocol.batches import (
+    OFFSET_COLUMN,
+    Entries,
+    Offsets,
+    check_crc,
+    decode,
+    message_size,
+    offsets_of,
+    read_records,
+)
 from rayqueue.protocol.small_batches import Records
-from rayqueue.protocol.sparse import OFFSET_COLUMN, Offsets, offsets_of
 
 _KINDS = CONTROL_BATCH | LOG_APPEND_TIME | SPARSE_BATCH
 # Places in an index entry, as ENTRY_FIELDS unpacks it.
@@ -28,7 +42,7 @@ class Run:
         batches: record batches; they share memory with the chunk.
         offsets: of the rows, ascending, where compaction has left holes; None: they are consecutive.
         records: what was read instead of them, where the batches are small and only records are wanted; else None.
-        columns: those read, None for all. size: bytes of the messages.
+        columns: those read, None for all. size: bytes of the messages, decompressed.
         leader_epoch: under which they were written. append_time: timestamps are the log's, not the producer's.
         rows: what `rows.Rows` keeps here.
     """
@@ -85,7 +99,7 @@ class LogChunk:
 
     Attributes:
         base_offset, next_offset: the first batch's first offset, the last one's last offset + 1.
-        size: bytes of the messages.
+        size: The bytes that the messages count toward the fetch limits, which is their decompressed size.
     """
 
     __slots__ = (
@@ -104,7 +118,9 @@ class LogChunk:
         "size",
     )
 
-    def __init__(self, data: pa.Buffer, entries: Entries, check_crcs: bool, entries_checked: bool = False) -> None:
+    def __init__(
+        self, data: pa.Buffer, entries: Entries, check_crcs: bool, entries_checked: bool = False, size: int = 0
+    ) -> None:
         """check_crcs: of messages and entries; entries_checked: those of the entries have been looked at already."""
         self._data = data
         self._entries = entries
@@ -118,16 +134,16 @@ class LogChunk:
         self._position: int = self._fields[0][_POSITION]
         self.base_offset: int = self._fields[0][_BASE]
         self.next_offset = self._last[-1] + 1
-        self.size = int(data.size)
+        self.size = size or int(data.size)
         self.last_run: Run | None = None
 
     def size_before(self, offset: int) -> int:
-        """Bytes of the batches that end before `offset`."""
-        return self._start(bisect_left(self._last, offset))
+        """Returns the share of `size` that belongs to the batches that end before `offset`."""
+        return self._start(bisect_left(self._last, offset)) * self.size // max(1, self._data.size)
 
     def _start(self, index: int) -> int:
         """Where in the data a batch begins; behind the last one, where they end."""
-        return self._fields[index][_POSITION] - self._position if index < len(self._fields) else self.size
+        return self._fields[index][_POSITION] - self._position if index < len(self._fields) else self._data.size
 
     def _kind(self, index: int) -> tuple[int, int]:
         """What batches of one run have in common."""
@@ -194,7 +210,9 @@ class LogChunk:
             columns,
             epoch,
             bool(kind & LOG_APPEND_TIME),
-            self._start(end) - self._start(first),
+            sum(message_size(self._data, self._start(i), self._fields[i]) for i in range(first, end))
+            if read is None
+            else self._start(end) - self._start(first),
             read,
             offsets,
         )
@@ -222,7 +240,7 @@ class LogChunk:
         return end, _joined(found)
 
     def _check_entry(self, index: int) -> None:
-        if not (self._entries_checked or is_sound(self._raw[index * ENTRY_SIZE : (index + 1) * ENTRY_SIZE])):
+        if not (self._entries_checked or entry_is_valid(self._raw[index * ENTRY_SIZE : (index + 1) * ENTRY_SIZE])):
             before = self._last[index - 1] if index else self.base_offset - 1
             raise CorruptRecord(f"the index entry after offset {before} does not match its CRC32C")
 

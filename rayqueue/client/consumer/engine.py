@@ -46,9 +46,9 @@ from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, StorageError
 from rayqueue.net.addresses import may_be_here
+from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.controller import Endpoint, MetadataResponse
 from rayqueue.protocol.groups import CommittedOffset
-from rayqueue.protocol.index_entries import unpack_entries
 from rayqueue.storage.mapped import MappedLog
 from rayqueue.validation import validate
 
@@ -147,8 +147,8 @@ class Engine:
                         if data is None:
                             self.machine.on_part(endpoint, part, None, 0, now)
                         else:
-                            chunk = LogChunk(data, unpack_entries(part.entries), self.config.check_crcs)
-                            self.machine.on_part(endpoint, part, chunk, data.size, now)
+                            chunk = LogChunk(data, unpack_entries(part.entries), self.config.check_crcs, size=part.cost)
+                            self.machine.on_part(endpoint, part, chunk, chunk.size, now)
             case Opened(stream, endpoint, local):
                 if self._streams.get(endpoint) is stream:
                     self.inbox.watch(stream)
@@ -166,7 +166,7 @@ class Engine:
                     self._cluster_id = answer.cluster_id
                     self.learn(answer, asked)
             case OffsetsCame(number, answer):
-                self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.answers)
+                self.machine.on_offsets(number, answer if isinstance(answer, RayQueueError) else answer.results)
             case RepairEnded(repair, failure):
                 self.machine.repairs.ended(repair, failure)
             case CommittedCame(number, committed):
@@ -307,7 +307,7 @@ class Engine:
         if found is None:
             self.machine.unmap(cursor)
             return None
-        chunk = LogChunk(found.data, found.entries, self.config.check_crcs, entries_checked=True)
+        chunk = LogChunk(found.data, unpack_entries(found.entries), self.config.check_crcs, entries_checked=True)
         cursor.accept(chunk, charged=False)
         return chunk
 

@@ -207,7 +207,6 @@ def test_blocked_event_loop_loses_the_session_until_it_resumes(servers: Servers)
     wait_until(lambda: has_session(coordinator, broker))
 
 
-@pytest.mark.skip(reason="LEGACY: needs the new replica actor and group coordinator.")
 def test_leader_that_cannot_load_a_record_reports_it_and_is_replaced(tmp_path):
     with InProcessCluster(tmp_path, brokers=2) as cluster, rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
         admin.create_topic("t", replication_factor=2)
