@@ -245,7 +245,12 @@ def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
     path = path.resolve()
     if path.parent.name != "partitions" or not _PARTITION_DIRECTORY.fullmatch(path.name):
         raise click.UsageError(f"{path} is not a directory of the form BROKER/partitions/TOPIC-ID-PARTITION.")
-    with _exclude_broker(path.parent.parent):
+    broker = path.parent.parent
+    if broker.exists() and broker.stat().st_uid != os.geteuid():
+        raise StorageError(
+            f"Run this command as the owner of {broker}. The broker could not read another user's files."
+        )
+    with _exclude_broker(broker):
         plan = inspection.plan_salvage(str(path), min_end_offset)
         _print_plan(plan)
         if not yes:

@@ -96,7 +96,7 @@ class MappedLog:
         if self._segment is not None and offset >= self._segment.base_offset:
             try:
                 return self._read(self._segment, offset, max_bytes, limit)
-            except (CorruptIndex, _SegmentChanged, FileNotFoundError):
+            except (CorruptIndex, _SegmentChanged, OSError):
                 self._segment = None  # The offset is in the next segment, or this one was compacted or deleted.
         try:
             return self._read(self._open_segment(offset), offset, max_bytes, limit)

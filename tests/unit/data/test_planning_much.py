@@ -1,7 +1,4 @@
-"""Planning a dataset over 100 GB of log: what the leader and the driver do, over the index of such a log.
-
-The data files are not there: an ordinary log is measured and cut without them.
-"""
+"""Planning a dataset over a 100 GB log. The data files are absent, because measuring needs only the indexes."""
 
 from __future__ import annotations
 
@@ -14,13 +11,11 @@ import pytest
 from rayqueue.data.measuring import CUTS
 from rayqueue.data.splitting import Measured, split
 from rayqueue.data.topic_range import TopicRange
-from rayqueue.protocol.index_entries import ENTRY, ENTRY_SIZE
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
+from rayqueue.protocol.batch_header import ENTRY_SIZE
+from rayqueue.protocol.batches import ENTRY
 from rayqueue.storage.files import OsFiles
-from rayqueue.storage.measuring import measure
-from rayqueue.storage.reader import Extent
 from rayqueue.storage.segment import Segment
-from tests.unit.storage.harness import scratch
+from tests.unit.storage.harness import open_log, scratch
 
 GIB = 1 << 30
 SEGMENTS = 100
@@ -40,19 +35,19 @@ def segment(directory: Path, number: int) -> Segment:
     raw = entries.tobytes()
     sums = [google_crc32c.value(raw[at : at + ENTRY_SIZE - 4]) for at in range(0, len(raw), ENTRY_SIZE)]
     entries["entry_crc"] = sums
-    made = Segment(OsFiles(), str(directory), base, base + BATCHES * RECORDS, Extent(BATCHES, GIB))
-    Path(made.path(".index")).write_bytes(entries.tobytes())
+    made = Segment(OsFiles(), str(directory), base)
+    made.next_offset, made.size, made.index = base + BATCHES * RECORDS, GIB, (BATCHES, b"")
+    Path(made.index_path).write_bytes(entries.tobytes())
     return made
 
 
 @pytest.mark.parametrize("parts", [200, 3000])
 def test_100_gb_are_cut_into_equal_parts(parts: int) -> None:
     with scratch() as directory:
-        log = [segment(directory, number) for number in range(SEGMENTS)]
-        end = log[-1].next_offset
-        marks = measure(log, DEFAULT_SCHEMA, 0, end, CUTS)
-        for one in log:
-            one.release()
+        log = open_log(directory / "partitions" / "log")
+        log.segments = tuple(segment(directory, number) for number in range(SEGMENTS))
+        log.end_offset = end = log.segments[-1].next_offset
+        marks = log.measure(0, end, CUTS)
     assert marks.sizes[-1] == SEGMENTS * GIB and marks.records[-1] == end
     whole = TopicRange("t", {0: [(0, end)]})
     found = split(whole, [Measured(0, *(np.array(column) for column in marks))], parts)

@@ -1,157 +1,176 @@
-"""From the log back to Arrow."""
+"""The stored form of a batch, its index entry, and decoding it."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
+import google_crc32c
 import numpy as np
 import pyarrow as pa
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, CONTROL_BATCH, LOG_APPEND_TIME
-from rayqueue.protocol.batches import decode
-from rayqueue.protocol.index_entries import (
-    ENTRY,
-    ENTRY_SIZE,
-    Entries,
-    batch_header,
+from rayqueue.protocol import ipc
+from rayqueue.protocol.batch_header import (
+    CONTROL_BATCH,
+    LOG_APPEND_TIME,
+    BatchHeader,
+    entry_is_valid,
     pack_entry,
-    sound_entries,
-    unpack_entries,
     unpack_headers,
 )
+from rayqueue.protocol.batches import Entries, batch_header, decode, encode_batch, gap_batch, is_gap, unpack_entries
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA
-from rayqueue.storage.appender import LogBatch
 from tests.unit.storage.harness import batch, expected
 
-START = 424  # where the first message of a segment might stand
+CODECS = ["none", "lz4", "zstd"]
+COLUMNS = [
+    pa.array([1, 2, None], pa.int64()),
+    pa.array(["a", None, "ccc"]),
+    pa.array([[1], [], None], pa.list_(pa.int8())),
+    pa.array([{"x": 1}, None, {"x": 3}], pa.struct([("x", pa.int16())])),
+    pa.array([[("k", b"v")], [], None], pa.map_(pa.string(), pa.binary())),
+    pa.nulls(3),
+    pa.array([True, None, False]),
+    pa.array([b"ab", b"cd", None], pa.binary(2)),
+]
+ROWS = pa.record_batch(COLUMNS, names=[f"c{number}" for number in range(len(COLUMNS))])
+INT64 = st.integers(-(2**63), 2**63 - 1)
+INT32 = st.integers(-1, 2**31 - 1)
 
 
-def run(*batches: LogBatch) -> tuple[pa.Buffer, Entries]:
-    """The batches back to back, and their entries."""
-    data, packed = b"", b""
-    for header, raw, body in batches:
-        length = len(raw) + body.size
-        packed += pack_entry(header, START + len(data), length, len(raw))
-        data += raw + body.to_pybytes()
-    return pa.py_buffer(data), np.frombuffer(packed, ENTRY)
+@st.composite
+def headers(draw: st.DrawFn) -> BatchHeader:
+    base, delta = draw(st.integers(0, 2**62)), draw(st.integers(0, 2**31 - 1))
+    producer = draw(INT64), draw(st.integers(-1, 2**15 - 1)), draw(INT32)
+    attributes = draw(st.integers(0, 2**16 - 1))
+    return BatchHeader(base, base + delta, draw(INT32), draw(INT32), *producer, draw(INT64), draw(INT64), attributes, 0)
 
 
-def flipped(data: pa.Buffer, position: int) -> pa.Buffer:
-    content = bytearray(data.to_pybytes())
-    content[position] ^= 8
-    return pa.py_buffer(bytes(content))
+def stored(rows: pa.RecordBatch, count: int, attributes: int = 0, codec: str = "none") -> ipc.LogBatch:
+    header = BatchHeader(0, max(0, count - 1), count, 1, -1, -1, -1, 5, 6, attributes, 0)
+    return ipc.to_log_batch(encode_batch(rows, codec), header)
 
 
-def test_an_entry_is_eighty_bytes_and_reads_as_it_was_packed() -> None:
-    header = batch(7, 3, 99, epoch=5, producer=(1 << 40, 3, 2**31 - 1), attributes=0x118).entry
-    (entry,) = np.frombuffer(pack_entry(header, 1 << 40, 5000, 700), ENTRY)
-    assert ENTRY_SIZE == 80
-    assert batch_header(entry) == header
-    assert (entry["position"], entry["length"], entry["header_length"]) == (1 << 40, 5000, 700)
+def joined(*batches: ipc.LogBatch) -> tuple[pa.Buffer, Entries]:
+    entries, data = b"", b""
+    for one in batches:
+        entries += pack_entry(one.header, 1000 + len(data), len(one.metadata) + len(one.body), len(one.metadata))
+        data += b"".join((one.metadata, one.body))
+    return pa.py_buffer(data), unpack_entries(entries)
 
 
-def test_batches_come_back_without_a_copy() -> None:
-    data, entries = run(batch(0, 3), batch(3, 2))
-    first, second = decode(data, entries, DEFAULT_SCHEMA)
-    assert first.schema.equals(DEFAULT_SCHEMA)
-    assert first.column("value").to_pylist() + second.column("value").to_pylist() == expected(0, 5)
-    for rows in (first, second):
-        address = rows.column("value").buffers()[2].address
-        assert data.address < address < data.address + data.size
+def flipped(data: bytes, position: int) -> bytes:
+    return data[:position] + bytes([data[position] ^ 1 << position % 8]) + data[position + 1 :]
 
 
-def test_a_part_of_a_run() -> None:
-    data, entries = run(batch(0, 3), batch(3, 2), batch(5))
-    middle = data.slice(int(entries["position"][1]) - START)
-    assert [b.num_rows for b in decode(middle, entries[1:], DEFAULT_SCHEMA)] == [2, 1]
-    assert decode(data, entries[:0], DEFAULT_SCHEMA) == []
+@given(headers())
+def test_header_round_trips_through_the_metadata_and_the_index(header: BatchHeader) -> None:
+    result = ipc.to_log_batch(encode_batch(ROWS), header)
+    assert ipc.read_header(result.metadata) == header
+    assert ipc.matches_crc(result.metadata, result.body, header.crc)
+    entry = pack_entry(header, 64, 800, 400)
+    assert entry_is_valid(entry) and len(entry) == 80
+    assert unpack_headers(entry) == [(header, 800, 400)] and batch_header(unpack_entries(entry)[0]) == header
 
 
-@pytest.mark.parametrize("codec", [None, "lz4", "zstd"])
-def test_columns_are_chosen_in_the_order_asked(codec: str | None) -> None:
-    attributes = COMPRESSION_CODES[codec or "none"]
-    data, entries = run(batch(0, 3, codec=codec, attributes=attributes))
-    (whole,) = decode(data, entries, DEFAULT_SCHEMA)
-    for columns in (["timestamp", "key"], ["value"], []):
-        (some,) = decode(data, entries, DEFAULT_SCHEMA, columns)
-        assert some.schema.names == columns
-        assert all(some.column(name).equals(whole.column(name)) for name in columns)
-        assert some.num_rows == 3 or not columns
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("count", [0, 1, 3])
+def test_stored_message_is_ordinary_arrow(codec: str, count: int) -> None:
+    data, _ = joined(stored(ROWS[:count], count, codec=codec))
+    with pa.ipc.open_stream(b"".join((ROWS.schema.serialize(), data))) as stream:
+        found, metadata = stream.read_next_batch_with_custom_metadata()
+    found.validate(full=True)
+    assert found.equals(ROWS[:count]) and len(metadata[b"rayqueue"]) == ipc.VALUE_DIGITS
+
+
+@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize("size", [0, 9, 65_535, 65_536, 1_000_003])
+def test_crc_is_the_same_for_every_buffer_type(size: int, native: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not native:
+        monkeypatch.setattr(ipc, "_native_crc", None)
+    data = np.random.default_rng(size).bytes(size + 1)
+    for buffer in (data[1:], memoryview(data)[1:], pa.py_buffer(data).slice(1)):
+        assert ipc.crc_of(buffer) == google_crc32c.value(data[1:])
+
+
+@given(st.binary(max_size=300) | st.just(ROWS.schema.serialize().to_pybytes()))
+def test_split_message_rejects_other_bytes(data: bytes) -> None:
+    with pytest.raises(CorruptRecord):
+        ipc.split_message(pa.py_buffer(data))
+
+
+@pytest.mark.parametrize("codec", ["none", "zstd"])
+def test_split_message_rejects_every_incomplete_message(codec: str) -> None:
+    data, _ = joined(stored(ROWS, 3, codec=codec))
+    for size in range(data.size):
+        with pytest.raises(CorruptRecord):
+            ipc.split_message(data.slice(0, size))
+
+
+def test_decode_does_not_copy() -> None:
+    data, entries = joined(batch(0, 2), batch(2, 3))
+    decoded = decode(data, entries, DEFAULT_SCHEMA)
+    values = [value for rows in decoded for value in rows["value"].to_pylist()]
+    assert values == [value for _, value in expected(0, 5).values()]
+    assert data.address < decoded[1]["value"].buffers()[2].address < data.address + data.size
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_decode_returns_the_requested_columns_in_order(codec: str) -> None:
+    data, entries = joined(batch(0, 2, codec=codec))
+    (whole,), (some,) = (decode(data, entries, DEFAULT_SCHEMA, columns) for columns in (None, ["timestamp", "key"]))
+    assert some.equals(whole.select(["timestamp", "key"]))
     with pytest.raises(SchemaMismatch):
-        decode(data, entries, DEFAULT_SCHEMA, ["colour"])
+        decode(data, entries, DEFAULT_SCHEMA, ["missing"])
 
 
-def test_append_time_is_every_records_timestamp() -> None:
-    data, entries = run(batch(0, 3, timestamp=50, attributes=LOG_APPEND_TIME))
-    (rows,) = decode(data, entries, DEFAULT_SCHEMA)
-    assert rows.column("timestamp").cast(pa.int64()).to_pylist() == [52, 52, 52]
-    assert rows.schema.equals(DEFAULT_SCHEMA)
-    (some,) = decode(data, entries, DEFAULT_SCHEMA, ["key"])
-    assert some.schema.names == ["key"]
+def test_log_append_time_replaces_the_timestamps() -> None:
+    (rows,) = decode(*joined(batch(0, 2)), DEFAULT_SCHEMA)
+    (found,) = decode(*joined(stored(rows, 2, LOG_APPEND_TIME)), DEFAULT_SCHEMA)
+    assert found["timestamp"].cast(pa.int64()).to_pylist() == [6, 6]
 
 
-def test_a_control_batch_has_no_rows() -> None:
-    empty = batch(2, 0)
-    header = empty.entry
-    header.last_offset, header.record_count, header.attributes = 2, 1, CONTROL_BATCH
-    length = len(empty.header) + empty.body.size
-    entry = np.frombuffer(pack_entry(header, START, length, len(empty.header)), ENTRY)
-    (rows,) = decode(pa.py_buffer(empty.header + empty.body.to_pybytes()), entry, DEFAULT_SCHEMA, check_crc=False)
-    assert rows.num_rows == 0
+def test_gap_and_control_batches_have_no_rows() -> None:
+    gap, control = gap_batch(ROWS.schema, 5, 9, 1, 0), stored(ROWS[:0], 0, CONTROL_BATCH)
+    assert is_gap(gap.header) and not is_gap(control.header)
+    assert [decode(*joined(one), ROWS.schema)[0].num_rows for one in (gap, control)] == [0, 0]
 
 
-def test_any_flipped_bit_is_found_and_the_offsets_are_named() -> None:
-    data, entries = run(batch(10, 3), batch(13, 2))
-    border = int(entries["position"][1]) - START
-    for position in range(0, data.size, 29):
-        with pytest.raises(CorruptRecord, match="10.*12" if position < border else "13.*14"):
-            decode(flipped(data, position), entries, DEFAULT_SCHEMA)
-
-
-def test_any_flipped_bit_of_an_entry_is_found() -> None:
-    data, entries = run(batch(10, 3), batch(13, 2))
-    for position in range(2 * ENTRY_SIZE):
-        damaged = unpack_entries(flipped(pa.py_buffer(entries.tobytes()), position).to_pybytes())
-        assert sound_entries(damaged) == position // ENTRY_SIZE
+def test_decode_detects_a_flipped_bit_in_any_byte() -> None:
+    data, entries = joined(batch(7, 2))
+    for position in range(data.size):
+        with pytest.raises(CorruptRecord) as raised:
+            decode(pa.py_buffer(flipped(data.to_pybytes(), position)), entries, DEFAULT_SCHEMA)
+        assert raised.value.offset == 7
+    for position in range(entries.nbytes):
         with pytest.raises(CorruptRecord):
-            decode(data, damaged, DEFAULT_SCHEMA)
+            decode(data, unpack_entries(flipped(entries.tobytes(), position)), DEFAULT_SCHEMA)
 
 
-def test_data_cut_short_is_found_also_without_the_check() -> None:
-    data, entries = run(batch(10, 3), batch(13, 2))
-    for check in (True, False):
+def test_decode_detects_inconsistencies_without_the_crc() -> None:
+    data, entries = joined(batch(0, 2))
+    for arguments in (
+        (data.slice(0, data.size - 8), entries, DEFAULT_SCHEMA),
+        (data, entries, ROWS.schema),
+        (*joined(stored(ROWS, 2)), ROWS.schema),
+    ):
         with pytest.raises(CorruptRecord):
-            decode(data.slice(0, data.size - 8), entries, DEFAULT_SCHEMA, check_crc=check)
+            decode(*arguments, check_crc=False)
 
 
-def test_another_schema_is_found() -> None:
-    data, entries = run(batch(0, 3))
+@pytest.mark.parametrize("unpack", [unpack_entries, unpack_headers])
+def test_incomplete_index_entry_is_rejected(unpack) -> None:
     with pytest.raises(CorruptRecord):
-        decode(data, entries, pa.schema([("only", pa.list_(pa.list_(pa.int64())))] * 4))
+        unpack(joined(batch(0))[1].tobytes()[:-1])
 
 
-def test_a_count_that_is_not_the_batchs_is_found() -> None:
-    whole = batch(0, 3)
-    whole.entry.record_count = 4
-    data, entries = run(whole)
-    with pytest.raises(CorruptRecord):
-        decode(data, entries, DEFAULT_SCHEMA, check_crc=False)
-
-
-def test_entries_from_the_wire_must_be_whole() -> None:
-    with pytest.raises(CorruptRecord):
-        unpack_entries(b"x" * 81)
-    assert len(unpack_entries(b"")) == 0
-
-
-def test_headers_from_the_wire_are_those_of_the_entries_and_no_flipped_bit_passes() -> None:
-    _, entries = run(batch(10, 3), batch(13, 2))
-    raw = entries.tobytes()
-    expected = [(batch_header(e), int(e["length"]), int(e["header_length"])) for e in entries]
-    assert unpack_headers(raw) == expected
-    assert unpack_headers(b"") == []
-    for position in range(len(raw)):
-        with pytest.raises(CorruptRecord):
-            unpack_headers(flipped(pa.py_buffer(raw), position).to_pybytes())
-    with pytest.raises(CorruptRecord):
-        unpack_headers(b"x" * 81)
+def test_modules_for_the_coordinator_import_neither_arrow_nor_numpy() -> None:
+    script = (
+        "import sys, rayqueue.protocol.batch_header, rayqueue.storage.files\n"
+        "assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)

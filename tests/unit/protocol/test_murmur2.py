@@ -25,24 +25,24 @@ def _column(keys: list[bytes]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("key", KAFKA)
-def test_kafkas_vectors(key: bytes) -> None:
+def test_hash_matches_kafkas_test_vectors(key: bytes) -> None:
     assert murmur2(key) == KAFKA[key] & 0xFFFFFFFF
     assert set(_column([key] * 20).tolist()) == {KAFKA[key] & 0xFFFFFFFF}
 
 
 @given(st.lists(st.binary(max_size=40), max_size=60))
-def test_a_column_hashes_as_the_oracle(keys: list[bytes]) -> None:
+def test_column_hashes_match_the_reference_implementation(keys: list[bytes]) -> None:
     expected = [murmurhash2.murmurhash2(key, 0x9747B28C) & 0xFFFFFFFF for key in keys]
     assert _column(keys).tolist() == expected
     assert [murmur2(key) for key in keys] == expected
 
 
-def test_a_column_may_start_inside_its_buffer() -> None:
+def test_column_may_start_inside_its_buffer() -> None:
     keys = [b"k%d" % i for i in range(50)]
     data = np.frombuffer(b"other" + b"".join(keys) + b"tail", dtype=np.uint8)
     offsets = np.cumsum([5, *map(len, keys)], dtype=np.int64)
     assert murmur2_column(data, offsets).tolist() == [murmur2(key) for key in keys]
 
 
-def test_partition_is_kafkas() -> None:
+def test_partition_matches_kafka() -> None:
     assert partition_of(b"21", 7) == (KAFKA[b"21"] & 0x7FFFFFFF) % 7

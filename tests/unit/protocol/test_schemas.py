@@ -1,9 +1,14 @@
-"""The schemas of topics, and rows on the wire."""
+"""The log schemas of topics, and the helpers that build columns."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pyarrow as pa
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.schemas import (
@@ -12,6 +17,7 @@ from rayqueue.protocol.schemas import (
     MAX_DEPTH,
     RESERVED_COLUMNS,
     TIMESTAMP_TYPE,
+    binary_array,
     deserialize_schema,
     serialize_schema,
     storable_type,
@@ -19,7 +25,7 @@ from rayqueue.protocol.schemas import (
 )
 
 
-def test_a_typed_topic_gets_a_timestamp_last() -> None:
+def test_typed_schema_ends_with_the_timestamp() -> None:
     schema = typed_log_schema(pa.schema([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.string())]))
     assert schema.names == ["a", "b", "timestamp"]
     assert schema.field("timestamp").type == TIMESTAMP_TYPE
@@ -36,11 +42,11 @@ def test_a_typed_topic_gets_a_timestamp_last() -> None:
     ],
     ids=str,
 )  # fmt: skip
-def test_these_types_are_stored_as_they_are(kind: pa.DataType) -> None:
+def test_supported_type_is_stored_unchanged(kind: pa.DataType) -> None:
     assert storable_type(kind) == kind
 
 
-def test_dictionaries_are_stored_decoded_wherever_they_stand() -> None:
+def test_nested_dictionaries_and_views_are_stored_as_plain_types() -> None:
     words = pa.dictionary(pa.int8(), pa.string())
     assert storable_type(words) == pa.string()
     assert storable_type(pa.list_(pa.binary_view())) == pa.list_(pa.binary())
@@ -49,7 +55,7 @@ def test_dictionaries_are_stored_decoded_wherever_they_stand() -> None:
     assert storable_type(pa.map_(pa.string(), words)) == pa.map_(pa.string(), pa.string())
 
 
-def test_of_extension_types_stands_what_they_are_made_of() -> None:
+def test_extension_type_is_stored_as_its_storage_type() -> None:
     assert storable_type(pa.uuid()) == pa.binary(16)
     assert storable_type(pa.list_(pa.fixed_shape_tensor(pa.int8(), [2, 3]))) == pa.list_(
         pa.list_(pa.list_(pa.int8(), 3), 2)
@@ -60,7 +66,7 @@ def test_of_extension_types_stands_what_they_are_made_of() -> None:
     "kind",
     [pa.sparse_union([pa.field("a", pa.int8())]), pa.run_end_encoded(pa.int32(), pa.int8()), pa.list_view(pa.int8())],
 )
-def test_these_types_are_not_stored(kind: pa.DataType) -> None:
+def test_unsupported_type_is_rejected(kind: pa.DataType) -> None:
     with pytest.raises(SchemaMismatch):
         storable_type(kind)
 
@@ -74,12 +80,12 @@ def test_nesting_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(RESERVED_COLUMNS))
-def test_reserved_names_are_refused(name: str) -> None:
+def test_reserved_column_name_is_rejected(name: str) -> None:
     with pytest.raises(SchemaMismatch):
         typed_log_schema(pa.schema([(name, pa.int8())]))
 
 
-def test_doubled_missing_and_too_many_columns_are_refused() -> None:
+def test_duplicate_columns_and_invalid_column_counts_are_rejected() -> None:
     with pytest.raises(SchemaMismatch):
         typed_log_schema(pa.schema([("a", pa.int8()), ("b", pa.int8()), ("a", pa.int8())]))
     with pytest.raises(SchemaMismatch):
@@ -88,13 +94,29 @@ def test_doubled_missing_and_too_many_columns_are_refused() -> None:
         typed_log_schema(pa.schema([(f"c{i}", pa.int8()) for i in range(MAX_COLUMNS + 1)]))
 
 
-def test_a_schema_reads_as_it_was_written_without_its_metadata() -> None:
+def test_schema_round_trips_without_its_metadata() -> None:
     assert deserialize_schema(serialize_schema(DEFAULT_SCHEMA)).equals(DEFAULT_SCHEMA)
     assert serialize_schema(DEFAULT_SCHEMA.with_metadata({"a": "b"})) == serialize_schema(DEFAULT_SCHEMA)
     assert len(serialize_schema(DEFAULT_SCHEMA)) % 8 == 0
 
 
 @pytest.mark.parametrize("data", [b"", b"hello", b"\xff" * 64, b"\xff\xff\xff\xff\x10\0\0\0" + b"\0" * 16])
-def test_other_bytes_are_no_schema(data: bytes) -> None:
+def test_invalid_serialized_schema_is_rejected(data: bytes) -> None:
     with pytest.raises(SchemaMismatch):
         deserialize_schema(data)
+
+
+@given(st.lists(st.none() | st.binary(max_size=20), max_size=50))
+def test_binary_array_equals_the_array_from_pyarrow(column: list[bytes | None]) -> None:
+    array = binary_array(column)
+    array.validate(full=True)
+    assert array.equals(pa.array(column, pa.binary()))
+
+
+def test_building_columns_does_not_import_pandas() -> None:
+    """The import takes half a second, and it fails while the interpreter is exiting."""
+    script = (
+        "import sys\nfrom rayqueue.protocol.schemas import HEADERS_TYPE, binary_array, nulls\n"
+        "assert len(nulls(3, HEADERS_TYPE)) == len(binary_array([b'', None, b'a'])) and 'pandas' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)
