@@ -107,7 +107,7 @@ class DataChannel(BlockingClient):
 
 
 def request_repair(channel: DataChannel, topic_id: bytes, partition: int, offset: int) -> None:
-    channel.call("repair", replica.RepairRequest(topic_id, partition, offset), Empty, REPAIR_TIMEOUT_S)
+    channel.call("repair", replica.VerifyBatchRequest(topic_id, partition, offset), Empty, REPAIR_TIMEOUT_S)
 
 
 class ServerExchange:

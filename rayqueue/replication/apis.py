@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
+import pyarrow as pa
 
 from rayqueue.errors import (
     FencedLeaderEpoch,
@@ -283,7 +284,7 @@ def _measure_range(
 def _column_widths(log: Log, offset: int, high_watermark: int) -> list[float]:
     """Returns the bytes per record of each column, in the first batch from `offset` on that has records."""
     while (found := log.read(offset, 1, high_watermark)) is not None:
-        (batch,) = decode(found.data, unpack_entries(found.entries), log.schema, log.schema.names)
+        (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, log.schema.names)
         if batch.num_rows:
             return [column.nbytes / batch.num_rows for column in batch.columns]
         offset = found.next_offset

@@ -105,6 +105,5 @@ def test_consumer_does_not_map_a_directory_outside_the_brokers(cluster, wire, to
     monkeypatch.setattr(MappedLog, "__init__", record_path)
     with Consumer(bootstrap_servers=cluster.bootstrap_servers) as consumer:
         consumer.assign([(topic.name, 0, 0)])
-        with pytest.raises(errors.ProtocolError):
-            consumer.poll(TIMEOUT_S)
-    assert redirected and not mapped
+        assert consumer.poll(TIMEOUT_S).value == b"a"  # The consumer has closed the connection and subscribed again.
+    assert redirected and mapped and redirected[0] not in mapped
