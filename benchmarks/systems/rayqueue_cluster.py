@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rayqueue
-from benchmarks import host
 from benchmarks.nodes import Node, one_per_machine
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from rayqueue.perf.clients import RayqueueReader, RayqueueWriter
@@ -25,27 +24,24 @@ if TYPE_CHECKING:
 _SECOND_LOOPBACK_ADDRESS = "127.0.0.2"
 
 
-def disable_local_file_reads(data_dir: Path) -> None:
-    """Makes followers and consumers on this machine receive records over sockets.
-
-    In rayqueue 0.1, a process that can read the leader's nonce file reads the leader's log files directly. No setting
-    turns that off for followers. The replicated batch workload verifies the effect by counting network bytes.
-    """
-    for path in host.find_files(data_dir, "*/nonce-*"):
-        path.unlink(missing_ok=True)
-
-
 @dataclass(frozen=True)
 class RayqueueClients:
-    """Creates rayqueue clients. Producers are idempotent and use `acks=all` by default."""
+    """Creates rayqueue clients. Producers are idempotent and use `acks=all` by default.
+
+    Attributes:
+        connection: The settings with which a client connects.
+        mapped_reads: Whether consumers may map the segments. A replicated cluster normally spans several hosts, so its
+            consumers receive the records over a socket.
+    """
 
     connection: dict[str, Any]
+    mapped_reads: bool
 
     def writer(self, topic: str, settings: Settings) -> RayqueueWriter:
         return RayqueueWriter(topic, {**self.connection, **settings})
 
     def reader(self, topic: str, settings: Settings) -> RayqueueReader:
-        return RayqueueReader(topic, {**self.connection, **settings})
+        return RayqueueReader(topic, {**self.connection, "mapped.reads": self.mapped_reads, **settings})
 
 
 class RayqueueSystem(System):
@@ -57,15 +53,12 @@ class RayqueueSystem(System):
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient, nodes: list[Node], brokers: int) -> None:
         self.connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
-        super().__init__(RAYQUEUE, brokers, RayqueueClients(self.connection))
+        super().__init__(RAYQUEUE, brokers, RayqueueClients(self.connection, mapped_reads=brokers == 1))
         self._cluster = cluster
         self._admin = admin
         self._nodes = {node.id: node for node in nodes}
 
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
-        if self.brokers > 1:
-            for node in self._nodes.values():
-                node.run(disable_local_file_reads, Path(self._cluster.data_dir))
         self._admin.create_topic(topic, partitions, self.brokers, config)
 
     def delete_topic(self, topic: str) -> None:

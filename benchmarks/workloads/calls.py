@@ -22,7 +22,6 @@ import rayqueue
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import wait_until
-from benchmarks.systems.rayqueue_cluster import disable_local_file_reads
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.testing import InProcessCluster
 
@@ -111,8 +110,6 @@ def _measure(session: Session, replicas: int) -> dict[Metric, Figure]:
             cluster.stop_replica(broker_id)
             with counter.role(f"broker-{broker_id}"):
                 cluster.start_replica(broker_id)
-        if replicas > 1:
-            disable_local_file_reads(directory)
 
         connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers}
         admin = stack.enter_context(rayqueue.AdminClient(**connection))
@@ -122,7 +119,9 @@ def _measure(session: Session, replicas: int) -> dict[Metric, Figure]:
         with counter.role("producer"):
             producer = stack.enter_context(rayqueue.Producer(**connection))
         with counter.role("consumer"):
-            consumer = stack.enter_context(rayqueue.Consumer(_TOPIC, auto_offset_reset="earliest", **connection))
+            # A replicated cluster spans several hosts, so its consumers receive the records over a socket.
+            settings = {"auto_offset_reset": "earliest", "mapped_reads": replicas == 1}
+            consumer = stack.enter_context(rayqueue.Consumer(_TOPIC, **settings, **connection))
 
         def one_round() -> dict[Metric, float]:
             before = counter.totals()

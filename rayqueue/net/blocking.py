@@ -15,8 +15,15 @@ import pyarrow as pa
 from rayqueue.errors import BrokerNotAvailable, ProtocolError, RequestTimeout, from_code
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
-from rayqueue.net.framing import RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES
-from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeRequest, HandshakeResponse, Request, Response, decode, encode
+from rayqueue.net.framing import (
+    NO_CLIENT_ID,
+    REQUEST_HEADER,
+    RESPONSE_HEADER,
+    RESPONSE_HEADER_END,
+    SIZE,
+    SMALL_FRAME_BYTES,
+)
+from rayqueue.protocol.api import Api, HandshakeRequest, HandshakeResponse, Request, Response, decode, encode
 
 # A healthy server responds to the handshake immediately, so a call does not spend its whole timeout on it.
 HANDSHAKE_TIMEOUT_S = 2.0
@@ -78,7 +85,7 @@ class BlockingConnection:
 
     def authenticate(self, request: HandshakeRequest, client_id: str, timeout_s: float) -> None:
         """Performs the handshake."""
-        self._send_frame(framing.request_frame(HANDSHAKE, 0, encode(request), client_id=client_id))
+        self._send_frame(framing.build_frame(framing.handshake_header(0, client_id), encode(request)))
         self.handshake = decode(self.receive_within(timeout_s), HandshakeResponse)
         self._max_frame_bytes = framing.MAX_FRAME_BYTES
 
@@ -95,7 +102,8 @@ class BlockingConnection:
             BrokerNotAvailable: The connection is broken or closed.
         """
         self._correlation_id = self._correlation_id % framing.MAX_CORRELATION_ID + 1
-        self._send_frame(framing.request_frame(api, self._correlation_id, encode(request), buffers))
+        header = REQUEST_HEADER.pack(api.key, api.version, self._correlation_id, NO_CLIENT_ID)
+        self._send_frame(framing.build_frame(header, encode(request), buffers))
 
     def _send_frame(self, pieces: list[framing.Buffer]) -> None:
         try:
@@ -202,8 +210,8 @@ class BlockingConnection:
         return None
 
     def _unpack(self, frame: memoryview, copy: bool) -> Received:
-        _, _, code = RESPONSE_HEADER.unpack_from(frame)
-        message, buffers = framing.split_body(frame, RESPONSE_HEADER.size, copy)
+        _, code = RESPONSE_HEADER.unpack_from(frame, SIZE.size)
+        message, buffers = framing.split_body(frame, RESPONSE_HEADER_END, copy)
         if code:
             raise from_code(code, str(message, "utf-8", "replace"))
         return message.tobytes(), list(map(pa.py_buffer, buffers))

@@ -24,7 +24,15 @@ from rayqueue.errors import (
 )
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
-from rayqueue.net.framing import RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.framing import (
+    NO_CLIENT_ID,
+    REQUEST_HEADER,
+    RESPONSE_HEADER,
+    RESPONSE_HEADER_END,
+    SIZE,
+    SMALL_FRAME_BYTES,
+    Buffer,
+)
 from rayqueue.protocol.api import (
     HANDSHAKE,
     Api,
@@ -101,20 +109,12 @@ class Connection(asyncio.BufferedProtocol):
         return self._large_frame[self._large_frame_filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        frame = self._large_frame
-        if frame is None:
-            data = self._shared_buffer[:nbytes]
-            self._parse(memoryview(self._unparsed + data) if self._unparsed else data)
+        if self._large_frame is not None:
+            self._continue_large_frame(self._large_frame, nbytes)
             return
-        self._large_frame_filled += nbytes
-        if self._large_frame_filled == len(frame):
-            self._large_frame = None
-            try:
-                self.frame_received(frame, False)
-            except RayQueueError as error:
-                self.frame_rejected(error)
-
-    def _parse(self, data: memoryview) -> None:
+        data = self._shared_buffer[:nbytes]
+        if self._unparsed:
+            data = memoryview(self._unparsed + data)
         start, end = 0, len(data)
         self._parsing = True
         try:
@@ -142,6 +142,16 @@ class Connection(asyncio.BufferedProtocol):
             self._parsing = False
             self._unparsed = data[start:].tobytes() if start < end and not self.closed else b""
 
+    def _continue_large_frame(self, frame: memoryview, nbytes: int) -> None:
+        self._large_frame_filled += nbytes
+        if self._large_frame_filled == len(frame):
+            self._large_frame = None
+            try:
+                if not self.closed:
+                    self.frame_received(frame, False)
+            except RayQueueError as error:
+                self.frame_rejected(error)
+
     def pause_reading(self) -> None:
         """Stops handling frames until a matching call of `resume_reading`. Calls can be nested."""
         self._pauses += 1
@@ -155,24 +165,16 @@ class Connection(asyncio.BufferedProtocol):
             self.transport.resume_reading()
             if self._unparsed and not self._parsing:
                 # The caller may be in the middle of a state change, so the handlers must not run now.
-                asyncio.get_running_loop().call_soon(self._parse_backlog)
-
-    def _parse_backlog(self) -> None:
-        self._parse(memoryview(self._unparsed))
+                asyncio.get_running_loop().call_soon(self.buffer_updated, 0)
 
     # Writing
 
     def write(self, pieces: list[Buffer]) -> None:
         """Sends the pieces of a frame without blocking. Does nothing if the connection is closed."""
-        if self.closed or self.transport.is_closing():
-            return
-        if len(pieces) == 1:
-            self.transport.write(pieces[0])
-        else:
-            # `writelines` would copy the pieces, or bypass flow control, depending on the Python version.
-            for piece in pieces:
-                if not self.transport.is_closing():
-                    self.transport.write(piece)
+        # `writelines` would copy the pieces, or bypass flow control, depending on the Python version.
+        for piece in pieces:
+            if not self.closed and not self.transport.is_closing():
+                self.transport.write(piece)
 
     def pause_writing(self) -> None:
         self.writable = False
@@ -223,11 +225,12 @@ class ClientConnection(Connection):
         error: The reason why the connection closed.
     """
 
-    def __init__(self, address: str, allocate: Allocator) -> None:
+    def __init__(self, address: str, client_id: str, allocate: Allocator) -> None:
         super().__init__(framing.MAX_FRAME_BYTES, allocate)
         self.address = address
         self.handshake: HandshakeResponse
         self.error: RayQueueError = BrokerNotAvailable(f"The connection to {address} was closed.")
+        self._client_id = client_id
         self._next_correlation_id = 0
         self._calls: dict[int, tuple[Api[Any, Any], asyncio.Future[Any]]] = {}
         self._streams: dict[int, tuple[Api[Any, Any], Callable[[Any, list[Buffer]], None]]] = {}
@@ -241,7 +244,6 @@ class ClientConnection(Connection):
         request: Request,
         timeout_s: float,
         buffers: Sequence[Buffer] = (),
-        client_id: str = "",
     ) -> Response:
         """Sends a request and waits for its response.
 
@@ -258,7 +260,7 @@ class ClientConnection(Connection):
         self._calls[correlation_id] = api, future
         timer = loop.call_later(timeout_s, self._expire, correlation_id, timeout_s)
         try:
-            self.write(framing.request_frame(api, correlation_id, encode(request), buffers, client_id))
+            self.send(api, request, buffers, correlation_id)
             return await future
         finally:
             timer.cancel()
@@ -281,7 +283,11 @@ class ClientConnection(Connection):
         self, api: Api[Request, Any], request: Request, buffers: Sequence[Buffer] = (), correlation_id: int = 0
     ) -> None:
         """Sends a one-way request, or a further request of a stream. Does nothing if the connection is closed."""
-        self.write(framing.request_frame(api, correlation_id, encode(request), buffers))
+        if api is HANDSHAKE:
+            header = framing.handshake_header(correlation_id, self._client_id)
+        else:
+            header = REQUEST_HEADER.pack(api.key, api.version, correlation_id, NO_CLIENT_ID)
+        self.write(framing.build_frame(header, encode(request), buffers))
 
     def _new_correlation_id(self, api: Api[Any, Any]) -> int:
         if api is not HANDSHAKE:
@@ -297,10 +303,10 @@ class ClientConnection(Connection):
             future.set_exception(RequestTimeout(f"{self.address} did not respond to {api.name} in {timeout_s:.3g} s."))
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
-        if len(frame) < RESPONSE_HEADER.size:
+        if len(frame) < RESPONSE_HEADER_END:
             raise ProtocolError(f"{self.address} sent a frame that is too short for a response.")
-        _, correlation_id, code = RESPONSE_HEADER.unpack_from(frame)
-        message, buffers = framing.split_body(frame, RESPONSE_HEADER.size, copy)
+        correlation_id, code = RESPONSE_HEADER.unpack_from(frame, SIZE.size)
+        message, buffers = framing.split_body(frame, RESPONSE_HEADER_END, copy)
         error = from_code(code, str(message, "utf-8", "replace")) if code else None
         stream, call = self._streams.get(correlation_id), self._calls.get(correlation_id)
         if error is not None and (stream is not None or not correlation_id):
@@ -383,7 +389,7 @@ class Connector:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         address = format_address(host, port)
-        connection = ClientConnection(address, allocate)
+        connection = ClientConnection(address, self._client_id, allocate)
         try:
             await asyncio.wait_for(self.open_transport(connection, host, port), timeout_s)
         except asyncio.TimeoutError:
@@ -398,7 +404,7 @@ class Connector:
         request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)
         try:
             remaining_s = max(0.0, deadline - loop.time())
-            connection.handshake = await connection.call(HANDSHAKE, request, remaining_s, client_id=self._client_id)
+            connection.handshake = await connection.call(HANDSHAKE, request, remaining_s)
         except BaseException:
             connection.close()
             raise

@@ -21,20 +21,24 @@ import struct
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from rayqueue.errors import ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.protocol.api import Api, HandshakeResponse
+from rayqueue.errors import ProtocolError, UnsupportedVersion
+from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeResponse
 
 # `bytes`, a `memoryview` of bytes, or a `pyarrow.Buffer`.
 Buffer: TypeAlias = Any
 
 SIZE = struct.Struct(">i")
-REQUEST_HEADER = struct.Struct(">ihhih")
-RESPONSE_HEADER = struct.Struct(">iih")
+REQUEST_HEADER = struct.Struct(">hhih")
+RESPONSE_HEADER = struct.Struct(">ih")
+NO_CLIENT_ID = -1
+REQUEST_HEADER_END = SIZE.size + REQUEST_HEADER.size
+RESPONSE_HEADER_END = SIZE.size + RESPONSE_HEADER.size
 _BODY_HEADER = struct.Struct(">II")
 _PADDING = [bytes(-size % 8) for size in range(8)]
 
 MAX_FRAME_BYTES = 2**31 - 1
 MAX_BUFFERS = 100_000
+MAX_CLIENT_ID_BYTES = 200
 MAX_CORRELATION_ID = 2**31 - 1
 
 # Frames up to this size are copied into one piece before they are sent, and out of the receive buffer on arrival.
@@ -45,30 +49,17 @@ DEAD_PEER_TIMEOUT_S = 3
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": DEAD_PEER_TIMEOUT_S - 1}
 
 
-def request_frame(
-    api: Api[Any, Any], correlation_id: int, message: bytes, buffers: Sequence[Buffer] = (), client_id: str = ""
-) -> list[Buffer]:
-    """Returns the pieces of a request frame. A small frame has one piece.
+def build_frame(header: bytes, message: bytes, buffers: Sequence[Buffer] = ()) -> list[Buffer]:
+    """Returns the pieces of a frame. A small frame has one piece.
+
+    Args:
+        header: The packed `REQUEST_HEADER` with its client id, or the packed `RESPONSE_HEADER`.
+        message: The encoded message.
+        buffers: The Arrow IPC messages.
 
     Raises:
         ProtocolError: The frame would exceed 2 GiB.
     """
-    name = client_id.encode()[:1024] if client_id else b""
-    header = REQUEST_HEADER.pack(0, api.key, api.version, correlation_id, len(name) or -1)
-    return _frame(header[SIZE.size :] + name, message, buffers)
-
-
-def response_frame(correlation_id: int, message: bytes, buffers: Sequence[Buffer] = (), code: int = 0) -> list[Buffer]:
-    """Returns the pieces of a response frame. A small frame has one piece."""
-    return _frame(RESPONSE_HEADER.pack(0, correlation_id, code)[SIZE.size :], message, buffers)
-
-
-def error_frame(correlation_id: int, error: RayQueueError) -> list[Buffer]:
-    """Returns the response frame that reports an error."""
-    return response_frame(correlation_id, str(error).encode(errors="replace"), code=error.code)
-
-
-def _frame(header: bytes, message: bytes, buffers: Sequence[Buffer]) -> list[Buffer]:
     sizes = list(map(len, buffers))
     unpadded = SIZE.size + len(header) + _BODY_HEADER.size + 4 * len(sizes) + len(message)
     padding = _PADDING[unpadded & 7]
@@ -80,6 +71,12 @@ def _frame(header: bytes, message: bytes, buffers: Sequence[Buffer]) -> list[Buf
     if size <= SMALL_FRAME_BYTES:
         return [b"".join((*head, *buffers))]
     return [b"".join(head), *(memoryview(buffer).cast("B") for buffer in buffers if len(buffer))]
+
+
+def handshake_header(correlation_id: int, client_id: str) -> bytes:
+    """Returns the request header of the handshake. No other native request repeats the client id."""
+    name = client_id.encode()[:MAX_CLIENT_ID_BYTES]
+    return REQUEST_HEADER.pack(HANDSHAKE.key, HANDSHAKE.version, correlation_id, len(name)) + name
 
 
 def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, list[Buffer]]:

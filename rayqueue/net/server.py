@@ -31,7 +31,7 @@ from rayqueue.errors import (
 )
 from rayqueue.net import framing
 from rayqueue.net.connection import Allocator, Connection
-from rayqueue.net.framing import REQUEST_HEADER, Buffer
+from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
 from rayqueue.protocol.api import (
     HANDSHAKE,
     Api,
@@ -315,6 +315,8 @@ class ServerConnection(Connection):
     Attributes:
         principal: What the peer has authenticated as.
         client_id: The name that the peer gave, for logs.
+        callbacks: Callbacks that replace those of the server for this connection, by API key. The first request of a
+            stream installs the method of its session here.
         sessions: The state that handlers keep for this connection, by API key.
     """
 
@@ -322,12 +324,12 @@ class ServerConnection(Connection):
         super().__init__(MAX_HANDSHAKE_BYTES, server.allocate)
         self.principal = Principal.NONE
         self.client_id = ""
+        self.callbacks: dict[int, Callback[Any]] = {}
         self.sessions: dict[int, Any] = {}
         self._server = server
         self._in_flight = 0
         self._reserved_bytes = 0
         self._correlation_id = 0  # Of the request that is being handled.
-        self._rejected = False
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
@@ -344,11 +346,12 @@ class ServerConnection(Connection):
 
     def respond(self, correlation_id: int, response: Any, buffers: Sequence[Buffer] = ()) -> None:
         """Sends a response without blocking. Does nothing if the connection is closed."""
-        self.write(framing.response_frame(correlation_id, encode(response), buffers))
+        self.write(framing.build_frame(RESPONSE_HEADER.pack(correlation_id, 0), encode(response), buffers))
 
     def fail(self, correlation_id: int, error: RayQueueError) -> None:
         """Sends an error response. The connection stays open."""
-        self.write(framing.error_frame(correlation_id, error))
+        header = RESPONSE_HEADER.pack(correlation_id, error.code)
+        self.write(framing.build_frame(header, str(error).encode(errors="replace")))
 
     def request_started(self) -> None:
         """Counts a request that is answered later. The server stops reading from a client that has too many."""
@@ -372,9 +375,9 @@ class ServerConnection(Connection):
     # Receiving
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
-        if len(frame) < REQUEST_HEADER.size:
+        if len(frame) < REQUEST_HEADER_END:
             raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
-        _, key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame)
+        key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         self._correlation_id = correlation_id
         if key == API_VERSIONS_KEY:
             self.write([_api_versions_response(correlation_id, version, self._server.api_versions())])
@@ -389,9 +392,11 @@ class ServerConnection(Connection):
             )
         if api.members_only and self.principal is not Principal.MEMBER:
             raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
-        body = REQUEST_HEADER.size
+        body = REQUEST_HEADER_END
         if name_length > 0:
-            self.client_id = repr(str(frame[body : body + min(name_length, 200)], "utf-8", "replace"))
+            self.client_id = repr(
+                str(frame[body : body + min(name_length, framing.MAX_CLIENT_ID_BYTES)], "utf-8", "replace")
+            )
             body += name_length
         message, buffers = framing.split_body(frame, body, copy)
         if len(message) > MAX_MESSAGE_BYTES and self.principal is not Principal.MEMBER:
@@ -400,14 +405,10 @@ class ServerConnection(Connection):
             request = api.decode_request(message)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise malformed(api.request, error) from error
-        callback(self, correlation_id, request, buffers)
+        self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
         self._correlation_id = 0
         if self._reserved_bytes:
             self._release_memory()
-
-    def buffer_updated(self, nbytes: int) -> None:
-        if not self._rejected:
-            super().buffer_updated(nbytes)
 
     def frame_rejected(self, error: RayQueueError) -> None:
         level = logging.DEBUG if self.principal is Principal.NONE else logging.INFO
@@ -415,7 +416,7 @@ class ServerConnection(Connection):
         self.fail(self._correlation_id, error)
         # Closing a socket with unread data resets the connection, and the peer could lose the error. So the
         # connection discards its input until the peer disconnects.
-        self._rejected = self.closed = True
+        self.closed = True
         self._release_memory()
         if not self.transport.is_closing():
             self.transport.resume_reading()
@@ -476,6 +477,7 @@ class ServerConnection(Connection):
         self._server.connection_closed(self)
         super().connection_lost(exc)
         self._release_memory()
+        self.callbacks.clear()
         self.sessions.clear()
 
     def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
@@ -495,4 +497,4 @@ def _api_versions_response(correlation_id: int, version: int, versions: dict[int
     body += b"".join(struct.pack(">hhh", key, *supported_range) for key, supported_range in versions.items())
     if supported and version >= 1:
         body += struct.pack(">i", 0)  # The throttle time.
-    return framing.SIZE.pack(len(body)) + body
+    return SIZE.pack(len(body)) + body

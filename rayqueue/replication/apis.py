@@ -44,8 +44,10 @@ MAX_INTERVALS = 10_000
 class ProduceSession:
     """The produce requests of one connection, which are answered in their order."""
 
-    def __init__(self, manager: ReplicaManager, server: Server, connection: ServerConnection) -> None:
-        self.shared_memory: ServerMemory | None = None
+    def __init__(
+        self, manager: ReplicaManager, server: Server, connection: ServerConnection, shared_memory: ServerMemory | None
+    ) -> None:
+        self._shared_memory = shared_memory
         self._manager = manager
         self._server = server
         self._connection = connection
@@ -53,15 +55,17 @@ class ProduceSession:
         self._in_flight: deque[tuple[int, DelayedProduce]] = deque()
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
 
-    def handle(self, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]) -> None:
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+    ) -> None:
         """Appends the batches of a request.
 
         Raises:
             ProtocolError: The request is malformed.
         """
-        if len(buffers) != len(request.batches) and self.shared_memory is not None and request.acks != 0:
+        if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
             # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
-            buffers = self.shared_memory.copy_batches(request.batches, buffers)
+            buffers = self._shared_memory.copy_batches(request.batches, buffers)
         if not buffers or len(buffers) != len(request.batches) or request.acks not in (-1, 0, 1):
             raise ProtocolError(
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
@@ -70,7 +74,7 @@ class ProduceSession:
         if size > SMALL_FRAME_BYTES:
             self._server.memory.charge(size)
             on_written = partial(self._server.memory.release, size)
-        self._connection.request_started()
+        connection.request_started()
         delayed = self._manager.append(
             request.batches,
             buffers,
@@ -88,7 +92,8 @@ class ProduceSession:
             correlation_id, delayed = self._in_flight.popleft()
             self._connection.request_finished()
             if delayed.acks != 0:
-                frames += framing.response_frame(correlation_id, encode(rpc.ProduceResponse(delayed.results)))
+                header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
+                frames += framing.build_frame(header, encode(rpc.ProduceResponse(delayed.results)))
         if frames:
             self._connection.write([b"".join(frames)])
 
@@ -105,10 +110,10 @@ class ReplicaApis:
     def __init__(self, manager: ReplicaManager, server: Server, data_directory: rpc.DataDirectory) -> None:
         self._manager = manager
         self._server = server
-        server.register_callback(rpc.PRODUCE, self._produce)
+        server.register_callback(rpc.PRODUCE, self._start_producing)
         server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
-        server.register_callback(rpc.FETCH, self._fetch)
-        server.register_callback(rpc.REPLICATE, self._replicate)
+        server.register_callback(rpc.FETCH, self._start_fetching)
+        server.register_callback(rpc.REPLICATE, self._start_replicating)
         server.register(rpc.LOCATE_DATA, lambda _: data_directory)
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
@@ -118,49 +123,45 @@ class ReplicaApis:
         server.register(rpc.MEASURE, self._measure)
         server.register(rpc.FIND_WRITTEN, self._find_written)
 
-    # Streams
+    # The first request of a stream creates its session, which handles the further requests directly.
 
-    def _produce(
+    def _start_producing(
         self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
     ) -> None:
-        session = connection.sessions.get(rpc.PRODUCE.key) or self._new_produce_session(connection)
-        session.handle(correlation_id, request, buffers)
-
-    def _new_produce_session(self, connection: ServerConnection) -> ProduceSession:
-        session = connection.sessions[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection)
-        return session
+        session = ProduceSession(self._manager, self._server, connection, None)
+        connection.callbacks[rpc.PRODUCE.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
 
     def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
-        if rpc.PRODUCE.key in connection.sessions:
+        if rpc.PRODUCE.key in connection.callbacks:
             raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
+        if not connection.is_local:
+            connection.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
+            return
         try:
-            if not connection.is_local:
-                raise OSError("The producer is on another host.")
-            memory = self._new_produce_session(connection).shared_memory = ServerMemory()
+            memory = ServerMemory()
         except OSError as error:
-            connection.fail(correlation_id, StorageError(f"Failed to share memory: {error}"))
+            connection.fail(correlation_id, StorageError(f"Failed to create the shared memory: {error}"))
             return
         connection.on_close(memory.close)
+        connection.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection, memory).handle
         connection.respond(correlation_id, memory.offer)
 
-    def _fetch(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, _: list[Buffer]
+    def _start_fetching(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]
     ) -> None:
-        session = connection.sessions.get(rpc.FETCH.key)
-        if session is None:
-            session = connection.sessions[rpc.FETCH.key] = ConsumerSession(self._manager, connection, correlation_id)
-        session.handle(request)
+        session = ConsumerSession(self._manager, connection, correlation_id)
+        connection.callbacks[rpc.FETCH.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
 
-    def _replicate(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.ReplicateRequest, _: list[Buffer]
+    def _start_replicating(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ReplicateRequest, buffers: list[Buffer]
     ) -> None:
-        session = connection.sessions.get(rpc.REPLICATE.key)
-        if session is None:
-            if request.follower is None:
-                raise ProtocolError("The first replicate request must identify the follower.")
-            session = ReplicationSession(self._manager, connection, correlation_id, request.follower)
-            connection.sessions[rpc.REPLICATE.key] = session
-        session.handle(request)
+        if request.follower is None:
+            raise ProtocolError("The first replicate request must identify the follower.")
+        session = ReplicationSession(self._manager, connection, correlation_id, request.follower)
+        connection.callbacks[rpc.REPLICATE.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
 
     # Queries
 

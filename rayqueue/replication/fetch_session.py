@@ -176,6 +176,7 @@ class FetchSession(Generic[S]):
             except RayQueueError as error:
                 subscription.close(error)
                 continue
+            parts_before = len(data_parts)
             while subscription.offset < limit and (batches := self._take_batches(subscription, limit)) is not None:
                 subscription.offset = batches.next_offset
                 self._credit -= batches.decompressed_size
@@ -185,7 +186,7 @@ class FetchSession(Generic[S]):
                 if size >= self._max_bytes:
                     self.ready[subscription] = None
                     break
-            if (part := subscription.part(None)) is not None:
+            if len(data_parts) == parts_before and (part := subscription.part(None)) is not None:
                 other_parts.append(part)
         if self._final_parts:
             other_parts += self._final_parts
@@ -307,7 +308,9 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
     def __init__(self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int) -> None:
         super().__init__(manager, connection, correlation_id, FetchResponse)
 
-    def handle(self, request: FetchRequest) -> None:
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
+    ) -> None:
         """Applies a request of the consumer."""
         if not (request.add or request.remove or request.credit):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
@@ -377,7 +380,9 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
         super().__init__(manager, connection, correlation_id, ReplicateResponse)
         self._identity = identity
 
-    def handle(self, request: ReplicateRequest) -> None:
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: ReplicateRequest, buffers: list[Buffer]
+    ) -> None:
         """Applies a request of the follower."""
         self.last_request_s = self.context.loop.time()
         for ack in request.acks:

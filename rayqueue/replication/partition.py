@@ -835,15 +835,17 @@ class Partition:
             if recent.next_offset > self.high_watermark and self.leader is not None:
                 break
             self._context.cached_bytes -= len(self.recent_batches.pop(offset).data)
-        self.write_index()
-        if self.log is not None and self.log.rolled and not self._busy:
-            self.log.rolled = False
-            self._context.spawn(self._after_roll(self.log))
+        log = self.log
+        if log is not None and log.has_buffered_index:
+            self.write_index()
+        if log is not None and log.rolled and not self._busy:
+            log.rolled = False
+            self._context.spawn(self._after_roll(log))
 
     def write_index(self) -> None:
         """Writes the index entries of the appended batches."""
         log = self.log
-        if log is not None and not log.failed and not self._busy and self._closed is None:
+        if log is not None and log.has_buffered_index and not (log.failed or self._busy or self._closed):
             try:
                 log.write_index()
             except StorageError as error:

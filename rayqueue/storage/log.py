@@ -131,6 +131,7 @@ class Log:
         failed: A write or an fsync has failed, so the content of the files is unknown. All operations raise.
         closed: `close` or `abort` was called.
         rolled: Set when a segment is closed. The owner clears it, flushes the log and writes a producer snapshot.
+        has_buffered_index: Whether `write_index` may have anything to write.
         config: The topic's settings. The owner can assign new ones.
         segments: The segments in offset order. The tuple is replaced as a whole.
         active_segment: The last segment if it can be appended to. Otherwise the next append creates a segment.
@@ -162,7 +163,7 @@ class Log:
         self.compacted_offset = checkpoint.compacted_offset
         self.tombstone_horizon = checkpoint.tombstone_horizon
         self.corrupt_offset = checkpoint.corrupt_offset
-        self.failed = self.closed = self.rolled = False
+        self.failed = self.closed = self.rolled = self.has_buffered_index = False
         self.lock = threading.RLock()
         # Protects the active segment and the list of segments. Only the event loop holds it during I/O.
         self._append_lock = threading.Lock()
@@ -302,7 +303,7 @@ class Log:
                 if target is not self.active_segment:
                     self._close_active_segment()
                     self.segments, self.active_segment = (*self.segments, target), target
-            self.leader_epochs, self.end_offset = epochs, offset
+            self.leader_epochs, self.end_offset, self.has_buffered_index = epochs, offset, True
             if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
                 self._write_index(segment)
         return entries if len(writes) == 1 else b""
@@ -337,6 +338,7 @@ class Log:
         with self._append_lock:
             if self.active_segment is not None and not (self.failed or self.closed):
                 self._write_index(self.active_segment)
+            self.has_buffered_index = self.active_segment is not None and bool(self.active_segment.index[1])
 
     def _write_index(self, segment: Segment) -> None:
         try:

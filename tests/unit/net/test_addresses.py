@@ -1,4 +1,4 @@
-"""Addresses as text, and back."""
+"""Parsing and formatting of addresses."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from rayqueue.protocol.controller import MetadataResponse
 THREE = [("10.0.0.1", 9500), ("::1", 9501), ("name.example", 9502)]
 
 
-def test_what_is_written_can_be_read() -> None:
+def test_formatted_addresses_can_be_parsed() -> None:
     assert parse_addresses(format_addresses(THREE)) == THREE
     assert format_addresses(THREE).split(",")[1] == "[::1]:9501"
 
 
-def test_a_coordinator_is_named_so_that_clients_can_be_given_it() -> None:
+def test_ipv6_coordinator_address_has_brackets() -> None:
     metadata = MetadataResponse("c", 1, [], "::1", 9501, 1, [])
     assert describe_cluster(metadata).coordinator == "[::1]:9501"

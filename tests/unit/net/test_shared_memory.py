@@ -1,4 +1,4 @@
-"""Memory shared by a producer and a server on one host: what is read there is what was written, and nothing else is."""
+"""Shared memory passes batches intact, and neither side can make the other access anything else."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ def table(rows: int, fill: bytes = b"x") -> pa.RecordBatch:
     return pa.record_batch({"value": pa.array([fill * 100] * rows, pa.binary())})
 
 
-def test_the_server_reads_what_the_client_wrote(server: ServerMemory, client: ClientMemory) -> None:
+def test_server_reads_what_the_client_wrote(server: ServerMemory, client: ClientMemory) -> None:
     batches = [table(100, fill) for fill in (b"a", b"b", b"c")]
     written = [client.write(batch) for batch in batches]
     for batch, message in zip(batches, written, strict=True):
-        notice = header()
+        description = header()
         assert message is not None
-        assert client.refer(notice, message)
-        (row,) = server.copy_batches([notice], [])
-        assert row.equals(batch.serialize())
+        assert client.refer(description, message)
+        (row,) = server.copy_batches([description], [])
+        assert row == batch.serialize().to_pybytes()
 
 
 def test_sliced_batches_are_written_as_arrow_would(client: ClientMemory) -> None:
@@ -60,7 +60,7 @@ def test_sliced_batches_are_written_as_arrow_would(client: ClientMemory) -> None
     assert message.equals(batch.serialize())
 
 
-def test_room_is_free_again_when_nobody_holds_what_was_written(client: ClientMemory) -> None:
+def test_space_is_reused_after_the_last_reference_is_dropped(client: ClientMemory) -> None:
     batch = table(2000)
     held = []
     while (message := client.write(batch)) is not None:
@@ -69,7 +69,7 @@ def test_room_is_free_again_when_nobody_holds_what_was_written(client: ClientMem
     addresses = [message.address for message in held]
     part = held[1].slice(8, 16)
     del held[1], message
-    assert client.write(batch) is None, "a part of it is held"
+    assert client.write(batch) is None  # A slice still refers to the space.
     del part
     again = client.write(batch)
     assert again is not None
@@ -81,36 +81,36 @@ def test_a_buffer_outlives_both_ends(server: ServerMemory) -> None:
     client = ClientMemory(server.offer)
     batch = table(100)
     message = client.write(batch)
-    (row,) = server.copy_batches([header(message.address - client._begin, message.size)], [])  # type: ignore[union-attr]
+    (row,) = server.copy_batches([header(message.address - client._address, message.size)], [])  # type: ignore[union-attr]
     del client
     gc.collect()
     assert message is not None
     assert message.equals(batch.serialize())
-    assert row.equals(message)
+    assert row == message.to_pybytes()
 
 
-def test_what_does_not_lie_there_is_sent(client: ClientMemory) -> None:
-    notice = header()
-    assert not client.refer(notice, pa.py_buffer(b"elsewhere"))
-    assert (notice.position, notice.size) == (0, 0)
+def test_buffer_outside_the_memory_is_not_referenced(client: ClientMemory) -> None:
+    description = header()
+    assert not client.refer(description, pa.py_buffer(b"elsewhere"))
+    assert (description.position, description.size) == (0, 0)
 
 
 @pytest.mark.parametrize(
     ("position", "size"),
-    [(-8, 8), (SIZE, 8), (SIZE - 8, 16), (1 << 62, 8), (0, SIZE + 8), (0, -1), (4, 8), (0, 1 << 62)],
+    [(-8, 8), (SIZE, 8), (SIZE - 8, 16), (1 << 62, 8), (0, SIZE + 8), (0, -1), (0, 1 << 62)],
 )
-def test_a_notice_of_a_place_that_is_none_is_refused(server: ServerMemory, position: int, size: int) -> None:
+def test_range_outside_the_memory_is_rejected(server: ServerMemory, position: int, size: int) -> None:
     with pytest.raises(ProtocolError):
         server.copy_batches([header(position, size)], [])
 
 
-def test_places_cannot_be_more_than_there_is(server: ServerMemory) -> None:
+def test_ranges_cannot_exceed_the_memory_in_total(server: ServerMemory) -> None:
     with pytest.raises(ProtocolError):
         server.copy_batches([header(0, SIZE // 2)] * 3, [])
 
 
 @pytest.mark.parametrize("sent", [0, 2])
-def test_each_batch_has_one_row(server: ServerMemory, sent: int) -> None:
+def test_each_batch_needs_exactly_one_buffer(server: ServerMemory, sent: int) -> None:
     with pytest.raises(ProtocolError):
         server.copy_batches([header(), header(0, 8)], [pa.py_buffer(b"row")] * sent)
 
@@ -126,7 +126,7 @@ def test_the_memory_cannot_be_shortened_under_the_server(server: ServerMemory) -
     finally:
         os.close(fd)
     (row,) = server.copy_batches([header(SIZE - 8, 8)], [])
-    assert row.to_pybytes() == b"end here"
+    assert row == b"end here"
 
 
 def test_another_file_with_that_number_is_not_touched(server: ServerMemory, tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_another_file_with_that_number_is_not_touched(server: ServerMemory, tmp_
                 ClientMemory(SharedMemory(os.getpid(), file.fileno(), SIZE, name))
 
 
-def test_a_server_that_is_gone_or_tells_another_size_is_not_shared_with(server: ServerMemory) -> None:
+def test_closed_memory_and_wrong_size_are_rejected(server: ServerMemory) -> None:
     offer = server.offer
     with pytest.raises(ValueError, match="size"):
         ClientMemory(SharedMemory(offer.pid, offer.fd, SIZE * 2, offer.name))

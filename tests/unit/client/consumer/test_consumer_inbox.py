@@ -13,7 +13,7 @@ from rayqueue.client.consumer.fetch_link import FRAMES_MAX, FetchLink
 from rayqueue.client.consumer.inbox import Closed, Event, Inbox, MetadataCame, Received
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.blocking import BlockingConnection
-from rayqueue.net.framing import response_frame
+from rayqueue.net.framing import RESPONSE_HEADER, build_frame
 from rayqueue.protocol.api import decoder, encode
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.replica import FetchPart, FetchRequest, FetchResponse
@@ -103,7 +103,7 @@ def test_all_that_one_receive_brought_is_read_before_anybody_sleeps() -> None:
     inbox.watch(stream)
     last = 3 * FRAMES_MAX + 8
     for high in range(1, last + 1):
-        server.sendall(*response_frame(1, encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
+        server.sendall(*build_frame(RESPONSE_HEADER.pack(1, 0), encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
     newest = looks = 0
     while newest < last and looks < 10:
         inbox.wait(0.01)
@@ -122,10 +122,10 @@ def test_a_server_that_stops_in_the_middle_of_a_message_does_not_hold_up_the_oth
         inbox.watch(stream)
     part = FetchPart(1, 9, 0, 0, entries=b"e")
     rows = [pa.py_buffer(bytes(200_000))]
-    whole = b"".join(response_frame(1, encode(FetchResponse([part])), rows))
+    whole = b"".join(build_frame(RESPONSE_HEADER.pack(1, 0), encode(FetchResponse([part])), rows))
     stopped.sendall(whole[:100_000])
     for high in range(1, 20):
-        server.sendall(*response_frame(1, encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
+        server.sendall(*build_frame(RESPONSE_HEADER.pack(1, 0), encode(FetchResponse([FetchPart(1, high, 0, 0)]))))
         inbox.wait(WAIT_S)
         events = inbox.take()
         while not events:  # the wait was ended by what came of the first

@@ -73,7 +73,7 @@ def test_failed_look_up_is_tried_again_after_fresh_metadata() -> None:
     bench = Bench()
     bench.assign(start="earliest")
     bench.run()
-    bench.machine.on_offsets(bench.lookup().number, [OffsetResult(-1, -1, "NotLeaderOrFollower", "moved")])
+    bench.machine.on_offsets(bench.lookup().number, [OffsetResult(-1, -1, errors.NotLeaderOrFollower.code, "moved")])
     assert kinds(bench.run()) == ["Refresh"]
     bench.learn(topic_info(port=2000, epoch=1))
     bench.run()
@@ -207,7 +207,7 @@ def test_subscription_that_ends_for_want_of_a_leader_is_made_again(error: str) -
     bench = Bench()
     bench.assign()
     bench.run()
-    bench.tell(error=error, message="")
+    bench.tell(error=errors.BY_NAME[error].code, message="")
     assert kinds(bench.run()) == ["Refresh"]
     assert bench.machine.error() is None
     bench.subscribed.clear()
