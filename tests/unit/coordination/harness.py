@@ -1,4 +1,4 @@
-"""Runs the coordinator's machine with a log in memory, checking every invariant after every event."""
+"""Test drivers for the controller. They keep the log in memory and check the invariants after every event."""
 
 from __future__ import annotations
 
@@ -23,24 +23,36 @@ from rayqueue.coordination.controller import (
     SessionOpened,
     Tick,
 )
-from rayqueue.coordination.metadata import ClusterState, MetadataImage, decode_record, encode_record
+from rayqueue.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, decode_record, encode_record
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.controller import (
+    AlterPartition,
+    AlterPartitionsRequest,
     CreateTopicsRequest,
+    LogEnd,
+    Reassignment,
+    ReassignPartitionsRequest,
     RegisterBroker,
     RegisterReplicaActor,
+    ReportLogEnds,
+    Resignation,
+    ResignReason,
+    ResignRequest,
     TopicSpec,
     TopicsResponse,
 )
 
+OK = 0
+TIMEOUTS = SessionTimeouts()
+
 
 class FakeSchemas:
-    """Schemas are column names joined by commas; `x!` is a column that cannot be hashed."""
+    """Treats a schema as comma-separated column names. A name that ends with `!` cannot be hashed."""
 
     def log_schema(self, user_schema: bytes) -> bytes:
         if user_schema == b"bad":
-            raise SchemaMismatch("the bytes given as a schema are not one")
+            raise SchemaMismatch("The schema is invalid.")
         return user_schema or b"key,value"
 
     def columns(self, log_schema: bytes) -> dict[str, bool]:
@@ -48,153 +60,9 @@ class FakeSchemas:
 
 
 def dump(state: ClusterState) -> dict[str, Any]:
-    """What the log says of the state, as plain values, to compare two."""
-    said = {name: value for name, value in vars(state).items() if name != "sessions"}
-    return {name: repr(sorted(value) if isinstance(value, set) else value) for name, value in said.items()}
-
-
-class Harness:
-    """A machine, its log, what it answered. Appends are committed at once unless `hold` is set."""
-
-    def __init__(self, config: dict[str, Any] | None = None, formatted: bool = True) -> None:
-        self.config = BrokerConfig.parse(config)
-        self.now_ms = 1_000
-        self.log: list[bytes] = []
-        self.published = 0
-        self.answers: dict[int, Any] = {}
-        self.unanswered: set[int] = set()
-        self.hold = False
-        self._calls = count(1)
-        self._ids = count(1)
-        self.generations: Counter[int] = Counter()  # by broker: how often its first replica actor was started again
-        self.epoch = 0
-        self.restart()
-        if formatted:
-            self.call(FormatCluster("c1"))
-
-    def restart(self, silent_ms: dict[str, int] | None = None) -> None:
-        """A new coordinator process on the same log; callers of the old one see a broken connection. silent_ms: since
-        when it has not heard processes, by incarnation."""
-        self.epoch += 1
-        self.unanswered.clear()
-        around = ControllerContext(self.config, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"))
-        image = MetadataImage(self.config.topic_defaults)
-        for data in self.log:
-            image.replay(decode_record(data))
-        self.machine = Controller(around, image, self.epoch, ("127.0.0.1", 9000), self.now_ms, silent_ms)
-        self.published = len(self.log)
-        self.machine.validate()
-
-    @property
-    def state(self) -> ClusterState:
-        return self.machine.state
-
-    def step(self, event: Event) -> list[Effect]:
-        effects = self.machine.step(event, self.now_ms, 1_700_000_000_000 + self.now_ms)
-        self.machine.validate()
-        done = list(effects)
-        for effect in effects:
-            match effect:
-                case Append():
-                    self.log += [encode_record(record) for record in effect.records]
-                case Publish():
-                    assert self.published < effect.end <= len(self.log)
-                    self.published = effect.end
-                case Reply():
-                    assert effect.call not in self.answers, "answered twice"
-                    self.answers[effect.call] = effect.response
-                    self.unanswered.remove(effect.call)
-        assert self.machine.end == len(self.log), "a record was replayed and not appended"
-        if not self.hold and self.machine.committed < len(self.log):
-            done += self.commit()
-        return done
-
-    def commit(self) -> list[Effect]:
-        return self.step(Committed(len(self.log)))
-
-    def send(self, request: Any) -> int:
-        """A call whose answer may come later."""
-        call = next(self._calls)
-        self.unanswered.add(call)
-        self.step(Call(call, request))
-        return call
-
-    def call(self, request: Any) -> Any:
-        """A call that is answered at once; an error is raised."""
-        call = self.send(request)
-        assert call in self.answers, f"{request} is not answered yet"
-        answer = self.answers[call]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    def advance(self, ms: int) -> None:
-        """Lets time pass, ticking at each deadline."""
-        end = self.now_ms + ms
-        while (deadline := self.machine.next_deadline_ms()) is not None and deadline <= end:
-            self.now_ms = max(self.now_ms, deadline)
-            self.step(Tick())
-        self.now_ms = end
-
-    # --- processes -----------------------------------------------------------------------------------------------
-
-    def broker(self, broker_id: int, node: str = "", pool: int = 2, generation: int = 0, actors: bool = True) -> None:
-        """Starts a broker and its replica actors, all watching."""
-        incarnation = f"b{broker_id}.{generation}"
-        self.call(
-            RegisterBroker(
-                broker_id, f"dir{broker_id}", incarnation, "127.0.0.1", 9100 + broker_id, node or f"n{broker_id}", pool
-            )
-        )
-        self.step(SessionOpened(incarnation))
-        for slot in range(pool if actors else 0):
-            self.actor(broker_id, slot, generation)
-
-    def actor(self, broker_id: int, slot: int, generation: int = 0) -> str:
-        incarnation = f"a{broker_id}/{slot}.{generation}"
-        self.call(self.registration(broker_id, slot, incarnation))
-        self.step(SessionOpened(incarnation))
-        return incarnation
-
-    def registration(self, broker_id: int, slot: int, incarnation: str, unclean: bool = False) -> RegisterReplicaActor:
-        """Returns the registration of a process that starts on the directory of the registered one."""
-        port, pool_size = 9200 + 100 * broker_id + slot, self.state.brokers[broker_id].pool_size
-        previous = self.state.incarnation_of((broker_id, slot))
-        return RegisterReplicaActor(broker_id, slot, incarnation, "127.0.0.1", port, pool_size, unclean, previous)
-
-    def apply_all(self) -> None:
-        """Every replica actor that watches reports that it has applied everything."""
-        for actor in list(self.state.replica_actors.values()):
-            if self.machine.has_session(actor.incarnation):
-                self.step(Applied(actor.incarnation, len(self.log)))
-
-    def stop(self, incarnation: str) -> None:
-        self.step(SessionClosed(incarnation))
-
-    def incarnation(self, broker_id: int) -> str:
-        """Of the broker's first replica actor."""
-        return self.state.replica_actors[broker_id, 0].incarnation
-
-    def lose(self, broker_id: int) -> None:
-        """Its first replica actor's stream breaks, and no other is opened."""
-        self.stop(self.incarnation(broker_id))
-        self.advance(SessionTimeouts.reconnect_ms)
-
-    def start_again(self, broker_id: int) -> None:
-        """A new process in its place, noticed by its registration."""
-        self.generations[broker_id] += 1
-        self.actor(broker_id, 0, self.generations[broker_id])
-
-    def create(self, name: str, partitions: int = 1, **configs: str) -> TopicsResponse:
-        return self.change(create(spec(name, partitions, configs=configs)))
-
-    def change(self, request: Any) -> TopicsResponse:
-        """A command that waits for replica actors, all of which apply it."""
-        call = self.send(request)
-        self.apply_all()
-        response = self.answers[call]
-        assert isinstance(response, TopicsResponse)
-        return response
+    """Returns the part of the state that comes from the log, in a form that can be compared."""
+    replayed = {name: value for name, value in vars(state).items() if name != "sessions"}
+    return {name: repr(sorted(value) if isinstance(value, set) else value) for name, value in replayed.items()}
 
 
 def spec(
@@ -210,3 +78,225 @@ def spec(
 
 def create(*specs: TopicSpec, timeout_ms: int = 30_000) -> CreateTopicsRequest:
     return CreateTopicsRequest(list(specs), timeout_ms)
+
+
+class Harness:
+    """A controller with its log and its responses. Records are committed immediately unless `hold` is set."""
+
+    def __init__(
+        self, config: dict[str, Any] | None = None, formatted: bool = True, timeouts: SessionTimeouts = TIMEOUTS
+    ) -> None:
+        self.config = BrokerConfig.parse(config)
+        self.now_ms = 1_000
+        self.log: list[bytes] = []
+        self.published = 0
+        self.responses: dict[int, Any] = {}
+        self.pending: set[int] = set()
+        self.hold = False
+        self.epoch = 0
+        self._timeouts = timeouts
+        self._calls = count(1)
+        self._ids = count(1)
+        self._restarts: Counter[int] = Counter()
+        self.fail_over()
+        if formatted:
+            self.call(FormatCluster("c1"))
+
+    def fail_over(self, idle_ms: dict[str, int] | None = None) -> None:
+        """Starts a new controller on the same log. All sessions and pending calls are lost."""
+        self.epoch += 1
+        self.pending.clear()
+        context = ControllerContext(
+            self.config, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"), self._timeouts
+        )
+        image = MetadataImage(self.config.topic_defaults)
+        for data in self.log:
+            image.replay(decode_record(data))
+        self.controller = Controller(context, image, self.epoch, ("127.0.0.1", 9000), self.now_ms, idle_ms)
+        self.published = len(self.log)
+        self.controller.validate()
+
+    @property
+    def state(self) -> ClusterState:
+        return self.controller.state
+
+    def step(self, event: Event) -> list[Effect]:
+        effects = self.controller.step(event, self.now_ms, 1_700_000_000_000 + self.now_ms)
+        self.controller.validate()
+        for effect in effects:
+            if isinstance(effect, Append):
+                self.log += [encode_record(record) for record in effect.records]
+            elif isinstance(effect, Publish):
+                assert self.published < effect.end <= len(self.log)
+                self.published = effect.end
+            elif isinstance(effect, Reply):
+                self.pending.remove(effect.call)
+                self.responses[effect.call] = effect.response
+        assert self.controller.end == len(self.log), "A record was replayed but not appended."
+        if not self.hold and self.controller.committed < len(self.log):
+            effects += self.commit()
+        return effects
+
+    def commit(self) -> list[Effect]:
+        return self.step(Committed(len(self.log)))
+
+    def send(self, request: Any) -> int:
+        """Sends a request and returns its call number."""
+        call = next(self._calls)
+        self.pending.add(call)
+        self.step(Call(call, request))
+        return call
+
+    def call(self, request: Any) -> Any:
+        """Sends a request that must complete immediately. Returns its response or raises its error."""
+        response = self.responses[self.send(request)]
+        if isinstance(response, Exception):
+            raise response
+        return response
+
+    def change(self, request: Any) -> TopicsResponse:
+        """Sends a topic request, and lets all connected replica actors apply it."""
+        call = self.send(request)
+        self.apply_all()
+        response = self.responses[call]
+        assert isinstance(response, TopicsResponse)
+        return response
+
+    def create(self, name: str, partitions: int = 1, **configs: str) -> TopicsResponse:
+        return self.change(create(spec(name, partitions, configs=configs)))
+
+    def advance(self, ms: int) -> None:
+        """Advances the time, with a tick at each deadline."""
+        end = self.now_ms + ms
+        while (deadline := self.controller.next_deadline_ms()) is not None and deadline <= end:
+            self.now_ms = max(self.now_ms, deadline)
+            self.step(Tick())
+        self.now_ms = end
+
+    def broker(self, broker_id: int, node: str = "", pool: int = 2, generation: int = 0, actors: bool = True) -> None:
+        """Registers a broker and its replica actors, and opens their sessions."""
+        incarnation, node_id = f"b{broker_id}.{generation}", node or f"n{broker_id}"
+        self.call(
+            RegisterBroker(broker_id, f"dir{broker_id}", incarnation, "127.0.0.1", 9100 + broker_id, node_id, pool)
+        )
+        self.step(SessionOpened(incarnation))
+        for slot in range(pool if actors else 0):
+            self.actor(broker_id, slot, generation)
+
+    def registration(self, broker_id: int, slot: int, incarnation: str) -> RegisterReplicaActor:
+        """Returns the registration for a clean start on the directory of the registered process."""
+        port, pool_size = 9200 + 100 * broker_id + slot, self.state.brokers[broker_id].pool_size
+        previous = self.state.incarnation_of((broker_id, slot))
+        return RegisterReplicaActor(broker_id, slot, incarnation, "127.0.0.1", port, pool_size, False, previous)
+
+    def actor(self, broker_id: int, slot: int, generation: int = 0, **changes: Any) -> None:
+        """Registers a replica actor and opens its session. `changes` overrides fields of the request."""
+        request = self.registration(broker_id, slot, f"a{broker_id}/{slot}.{generation}")
+        for name, value in changes.items():
+            setattr(request, name, value)
+        self.call(request)
+        self.step(SessionOpened(request.incarnation))
+
+    def apply_all(self) -> None:
+        """Makes every connected replica actor report that it has applied the whole log."""
+        for actor in list(self.state.replica_actors.values()):
+            if self.controller.has_session(actor.incarnation):
+                self.step(Applied(actor.incarnation, len(self.log)))
+
+    def disconnect(self, incarnation: str) -> None:
+        self.step(SessionClosed(incarnation))
+
+    # The following methods act on slot 0 of a broker.
+
+    def incarnation(self, broker_id: int) -> str:
+        return self.state.replica_actors[broker_id, 0].incarnation
+
+    def fence(self, broker_id: int) -> None:
+        self.disconnect(self.incarnation(broker_id))
+        self.advance(self._timeouts.reconnect_ms)
+
+    def restart_actor(self, broker_id: int, **changes: Any) -> None:
+        self._restarts[broker_id] += 1
+        self.actor(broker_id, 0, self._restarts[broker_id], **changes)
+
+
+class Cluster(Harness):
+    """Brokers with one replica actor each, and the topic `t`.
+
+    Every partition is on brokers 0 to `replicas - 1`, and broker 0 is the leader of partition 0. The methods act on
+    partition 0 by default.
+    """
+
+    def __init__(self, replicas: int = 3, partitions: int = 1, brokers: int = 3, **configs: str) -> None:
+        super().__init__()
+        for broker_id in range(replicas):
+            self.broker(broker_id, pool=1)
+        assert self.change(create(spec("t", partitions, replicas, configs))).results[0].error == OK
+        for broker_id in range(replicas, brokers):
+            self.broker(broker_id, pool=1)
+        assert self.partition.replicas == self.partition.isr == list(range(replicas)) and self.partition.leader == 0
+
+    def partition_at(self, number: int) -> PartitionRecord:
+        return self.state.topics["t"].partitions[number]
+
+    @property
+    def partition(self) -> PartitionRecord:
+        return self.partition_at(0)
+
+    @property
+    def leadership(self) -> tuple[int, list[int], list[int], int]:
+        """The leader, the ISR, the ELR and the leader epoch."""
+        p = self.partition
+        return p.leader, p.isr, p.elr, p.leader_epoch
+
+    @property
+    def assignment(self) -> tuple[list[int], list[int], list[int]]:
+        """The replicas, the replicas being added, and the ISR."""
+        return self.partition.replicas, self.partition.adding, self.partition.isr
+
+    @property
+    def unclean(self) -> list[int]:
+        return [replica.broker_id for replica in self.partition.unclean]
+
+    @property
+    def min_isr(self) -> int:
+        return self.state.min_insync_replicas(self.partition.topic_id)
+
+    def alter_isr(self, isr: list[int], by: int | None = None, number: int = 0, **changes: Any) -> int:
+        """Proposes an ISR, by default as the leader, and returns the error code."""
+        p = self.partition_at(number)
+        by = p.leader if by is None else by
+        members = changes.pop("members", [(broker_id, self.incarnation(broker_id)) for broker_id in isr])
+        proposal = AlterPartition(p.topic_id, number, p.leader_epoch, p.partition_epoch, members)
+        for name, value in changes.items():
+            setattr(proposal, name, value)
+        (error,) = self.call(AlterPartitionsRequest(by, 0, self.incarnation(by), [proposal])).errors
+        return int(error)
+
+    def reassign(self, replicas: list[int] | None, number: int = 0, throttle: int = -1) -> int:
+        """Requests a reassignment and returns the error code."""
+        change = Reassignment(self.partition.topic_id, number, replicas)
+        (result,) = self.call(ReassignPartitionsRequest([change], throttle)).results
+        return int(result.error)
+
+    def resignation(self, broker_id: int, reason: ResignReason, partition_epoch: int = -1) -> ResignRequest:
+        p = self.partition
+        resignation = Resignation(p.topic_id, 0, p.leader_epoch, reason, partition_epoch)
+        return ResignRequest(broker_id, 0, self.incarnation(broker_id), [resignation])
+
+    def resign(self, broker_id: int, reason: ResignReason) -> None:
+        self.call(self.resignation(broker_id, reason))
+
+    def report(self, broker_id: int, last_epoch: int, log_end: int, **changes: Any) -> None:
+        """Reports a log end."""
+        p = self.partition
+        log = LogEnd(p.topic_id, 0, p.leader_epoch, last_epoch, log_end)
+        for name, value in changes.items():
+            setattr(log, name, value)
+        self.call(ReportLogEnds(broker_id, 0, self.incarnation(broker_id), [log]))
+
+    def lose_power(self) -> None:
+        """Restarts the controller, and then all replicas uncleanly."""
+        self.fail_over()
+        for broker_id in self.partition.replicas:
+            self.restart_actor(broker_id, unclean=True)

@@ -1,4 +1,4 @@
-"""Giving partitions other replicas: each step, and what comes between."""
+"""Partition reassignment (KIP-455)."""
 
 from __future__ import annotations
 
@@ -6,245 +6,279 @@ import random
 
 import pytest
 
-from rayqueue.coordination.brokers import SessionTimeouts
 from rayqueue.coordination.controller import Append, Call
-from rayqueue.errors import ClusterMismatch
+from rayqueue.errors import (
+    ClusterMismatch,
+    ConfigError,
+    InvalidReplicaAssignment,
+    NoReassignmentInProgress,
+    NotEnoughReplicas,
+    UnknownTopicOrPartition,
+)
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
+    AlterPartition,
+    AlterPartitionsRequest,
     DeleteTopicsRequest,
     ElectLeadersRequest,
     MetadataRequest,
     Reassignment,
     ReassignPartitionsRequest,
+    ResignReason,
 )
-from tests.unit.coordination.moving import BROKERS, Moving
+from tests.unit.coordination.harness import OK, TIMEOUTS, Cluster, Harness
+
+BROKERS = 5
+
+
+def assert_converges(cluster: Cluster) -> None:
+    """Restarts all replicas and lets them catch up. Any reassignment must then be complete."""
+    for broker_id in range(BROKERS):
+        cluster.restart_actor(broker_id)
+    for _ in range(3):
+        cluster.advance(TIMEOUTS.actor_ms)
+        assert cluster.alter_isr(sorted(cluster.partition.replicas)) == OK
+    assert cluster.partition.target == [] and sorted(cluster.partition.isr) == sorted(cluster.partition.replicas)
+
 
 EVENTS = ["lose", "start", "pass", "shrink", "grow", "grow", "reassign", "cancel", "restart", "prefer"]
 
 
-def test_a_partition_moves_to_other_brokers_when_all_of_them_are_in_sync() -> None:
-    cluster = Moving()
-    assert cluster.reassign([2, 3]) == ""
-    assert cluster.roles == ([0, 1, 2, 3], [2, 3], [0, 1])
-    epoch = cluster.p.leader_epoch
-    assert cluster.isr([0, 1, 2]) == ""
-    assert cluster.roles == ([0, 1, 2, 3], [2, 3], [0, 1, 2]), "the other is not in sync yet"
-    assert cluster.isr([0, 1, 2, 3]) == ""
-    assert cluster.roles == ([2, 3], [], [2, 3])
-    assert (cluster.p.leader, cluster.p.leader_epoch, cluster.p.target) == (2, epoch + 1, [])
+def test_reassignment_completes_when_new_replicas_are_in_sync() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
+    assert cluster.reassign([2, 3]) == OK
+    assert cluster.assignment == ([0, 1, 2, 3], [2, 3], [0, 1])
+    epoch = cluster.partition.leader_epoch
+    assert cluster.alter_isr([0, 1, 2]) == OK
+    assert cluster.assignment == ([0, 1, 2, 3], [2, 3], [0, 1, 2])
+    assert cluster.alter_isr([0, 1, 2, 3]) == OK
+    assert cluster.assignment == ([2, 3], [], [2, 3])
+    assert (cluster.partition.leader, cluster.partition.leader_epoch, cluster.partition.target) == (2, epoch + 1, [])
 
 
-def test_many_partitions_that_are_done_in_the_same_step_are_one_append() -> None:
-    """The quorum takes a bounded number of them, and a coordinator whose append is refused has to end."""
-    cluster = Moving(2, partitions=20)
-    changes = [Reassignment(cluster.p.topic_id, number, [0]) for number in range(20)]
+def test_simultaneous_completions_share_one_raft_entry() -> None:
+    """Raft limits the number of uncommitted entries, and the controller cannot survive a rejected proposal."""
+    cluster = Cluster(2, partitions=20, brokers=BROKERS)
+    changes = [Reassignment(cluster.partition.topic_id, number, [number % 2]) for number in range(20)]
     cluster.hold = True
-    cluster.unanswered.add(0)
+    cluster.pending.add(0)
     effects = cluster.step(Call(0, ReassignPartitionsRequest(changes)))
-    assert all(cluster.of(number).replicas == [0] for number in range(20))
+    assert all(cluster.partition_at(number).replicas == [number % 2] for number in range(20))
     assert sum(isinstance(effect, Append) for effect in effects) <= 2
 
 
-def test_a_broker_that_is_gone_is_missed_until_its_replicas_are_elsewhere() -> None:
-    def shown() -> list[int]:
+def test_fenced_broker_is_listed_while_it_has_replicas() -> None:
+    def listed_brokers() -> list[int]:
         return [broker.broker_id for broker in cluster.call(MetadataRequest(None)).brokers]
 
-    cluster = Moving()
-    cluster.stop("b1.0")
-    cluster.lose(1)
-    cluster.advance(SessionTimeouts.broker_ms)
-    assert shown() == [0, 1, 2, 3, 4], "it has a replica"
+    cluster = Cluster(2, brokers=BROKERS)
+    cluster.disconnect("b1.0")
+    cluster.fence(1)
+    cluster.advance(TIMEOUTS.broker_ms)
+    assert listed_brokers() == [0, 1, 2, 3, 4]
     cluster.reassign([0, 2])
-    cluster.isr([0, 2])
-    assert shown() == [0, 2, 3, 4]
+    cluster.alter_isr([0, 2])
+    assert listed_brokers() == [0, 2, 3, 4]
     cluster.broker(1, pool=1, generation=1)
-    assert shown() == [0, 1, 2, 3, 4], "it is back"
+    assert listed_brokers() == [0, 1, 2, 3, 4]
 
 
-def test_a_leader_that_stays_leads_on_in_its_epoch() -> None:
-    cluster = Moving(3)
+def test_remaining_leader_keeps_its_epoch() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
     cluster.reassign([4, 0, 3])
-    before = cluster.p.leader_epoch
-    cluster.isr([0, 1, 2, 3, 4])
-    assert cluster.roles == ([4, 0, 3], [], [0, 3, 4])
-    assert (cluster.p.leader, cluster.p.leader_epoch) == (0, before)
+    before = cluster.partition.leader_epoch
+    cluster.alter_isr([0, 1, 2, 3, 4])
+    assert cluster.assignment == ([4, 0, 3], [], [0, 3, 4])
+    assert (cluster.partition.leader, cluster.partition.leader_epoch) == (0, before)
 
 
-def test_the_replication_factor_grows_and_the_minimum_with_it_only_at_the_end() -> None:
-    cluster = Moving(1)
-    assert cluster.reassign([0, 1, 2]) == ""
-    assert cluster.minimum() == "1", "the only replica there is must go on taking records"
-    cluster.isr([0, 1, 2])
-    assert (cluster.p.replicas, cluster.minimum()) == ([0, 1, 2], "2")
+def test_derived_min_isr_rises_only_on_completion() -> None:
+    cluster = Cluster(1, brokers=BROKERS)
+    assert cluster.reassign([0, 1, 2]) == OK
+    assert cluster.min_isr == 1
+    cluster.alter_isr([0, 1, 2])
+    assert (cluster.partition.replicas, cluster.min_isr) == ([0, 1, 2], 2)
 
 
-def test_the_replication_factor_falls_at_once_and_eligibility_with_the_minimum() -> None:
-    cluster = Moving(3, partitions=2)
-    cluster.isr([0, 1], number=1)
-    cluster.isr([0], number=1)
-    assert cluster.of(1).elr == [1], "with a minimum of two it lacks nothing"
-    assert cluster.reassign([1]) == ""
-    assert (cluster.p.replicas, cluster.p.isr, cluster.p.leader, cluster.minimum()) == ([1], [1], 1, "1")
-    assert cluster.of(1).elr == [], "from now on the leader alone may commit"
+def test_lower_replication_factor_lowers_min_isr_and_clears_elr() -> None:
+    cluster = Cluster(3, partitions=2, brokers=BROKERS)
+    cluster.alter_isr([0, 1], number=1)
+    cluster.alter_isr([1], number=1)
+    assert cluster.partition_at(1).elr == [0]
+    assert cluster.reassign([1]) == OK
+    assert (cluster.partition.replicas, cluster.partition.isr, cluster.partition.leader, cluster.min_isr) == (
+        [1],
+        [1],
+        1,
+        1,
+    )
+    assert cluster.partition_at(1).elr == []
 
 
-def test_the_smallest_partition_decides_the_minimum_while_a_topic_is_on_its_way() -> None:
-    cluster = Moving(1, partitions=2)
+def test_smallest_partition_determines_min_isr() -> None:
+    cluster = Cluster(1, partitions=2, brokers=BROKERS)
     cluster.reassign([0, 1, 2], 0)
-    cluster.isr([0, 1, 2], 0)
-    assert cluster.minimum() == "1", "partition 1 has one replica still"
+    cluster.alter_isr([0, 1, 2], number=0)
+    assert cluster.min_isr == 1
     cluster.reassign([0, 1, 2], 1)
-    cluster.isr([0, 1, 2], 1)
-    assert cluster.minimum() == "2"
+    cluster.alter_isr([0, 1, 2], number=1)
+    assert cluster.min_isr == 2
 
 
-def test_what_is_cancelled_leaves_no_trace() -> None:
-    cluster = Moving(3)
-    before = cluster.p
+def test_cancellation_restores_original_assignment() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
+    before = cluster.partition
     cluster.reassign([3, 4, 0])
-    cluster.isr([0, 1, 2, 3])
-    assert cluster.reassign(None) == ""
-    after = cluster.p
-    assert (after.replicas, after.slots, after.isr) == (before.replicas, before.slots, before.isr)
+    cluster.alter_isr([0, 1, 2, 3])
+    assert cluster.reassign(None) == OK
+    after = cluster.partition
+    assert (after.replicas, after.slot, after.isr) == (before.replicas, before.slot, before.isr)
     assert (after.leader, after.leader_epoch, after.target, after.adding) == (0, before.leader_epoch, [], [])
-    assert cluster.reassign(None) == "NoReassignmentInProgress"
+    assert cluster.reassign(None) == NoReassignmentInProgress.code
 
 
-def test_cancelling_moves_the_leader_off_a_replica_that_goes() -> None:
-    cluster = Moving(2)
+def test_cancellation_moves_leader_off_removed_replica() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([3, 4])
-    cluster.isr([0, 1, 3])
-    cluster.lose(0)
-    cluster.lose(1)
-    assert cluster.p.leader == 3
-    assert cluster.reassign(None) == "NotEnoughReplicas", "only the one that would go has all records"
-    cluster.start_again(1)
-    assert cluster.isr([1, 3]) == ""
-    epoch = cluster.p.leader_epoch
-    assert cluster.reassign(None) == ""
-    assert (cluster.p.replicas, cluster.p.leader, cluster.p.leader_epoch) == ([0, 1], 1, epoch + 1)
+    cluster.alter_isr([0, 1, 3])
+    cluster.fence(0)
+    cluster.fence(1)
+    assert cluster.partition.leader == 3
+    assert cluster.reassign(None) == NotEnoughReplicas.code
+    cluster.restart_actor(1)
+    assert cluster.alter_isr([1, 3]) == OK
+    epoch = cluster.partition.leader_epoch
+    assert cluster.reassign(None) == OK
+    assert (cluster.partition.replicas, cluster.partition.leader, cluster.partition.leader_epoch) == (
+        [0, 1],
+        1,
+        epoch + 1,
+    )
 
 
-def test_a_second_reassignment_replaces_the_first() -> None:
-    cluster = Moving(2)
+def test_second_reassignment_replaces_first() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3])
-    cluster.isr([0, 1, 2])
-    assert cluster.reassign([4, 2]) == ""
-    assert cluster.roles == ([0, 1, 4, 2], [4, 2], [0, 1, 2]), "3 goes, 2 stays as it was"
-    cluster.isr([0, 1, 2, 4])
-    assert (cluster.p.replicas, cluster.p.leader) == ([4, 2], 4)
+    cluster.alter_isr([0, 1, 2])
+    assert cluster.reassign([4, 2]) == OK
+    assert cluster.assignment == ([0, 1, 4, 2], [4, 2], [0, 1, 2])
+    cluster.alter_isr([0, 1, 2, 4])
+    assert (cluster.partition.replicas, cluster.partition.leader) == ([4, 2], 4)
 
 
-def test_a_second_one_that_names_what_was_there_takes_the_first_back() -> None:
-    cluster = Moving(2)
+def test_reassignment_to_original_replicas_cancels() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3])
-    assert cluster.reassign([1, 0]) == ""
-    assert (cluster.p.replicas, cluster.p.target, cluster.p.isr) == ([1, 0], [], [0, 1])
+    assert cluster.reassign([1, 0]) == OK
+    assert (cluster.partition.replicas, cluster.partition.target, cluster.partition.isr) == ([1, 0], [], [0, 1])
 
 
-def test_another_order_changes_who_is_preferred_and_nothing_else() -> None:
-    cluster = Moving(3)
-    cluster.isr([0])
-    before = cluster.p
-    assert cluster.reassign([2, 1, 0]) == ""
-    assert (cluster.p.replicas, cluster.p.leader, cluster.p.isr) == ([2, 1, 0], 0, [0])
-    assert cluster.p.leader_epoch == before.leader_epoch
+def test_reordering_changes_only_preferred_leader() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
+    cluster.alter_isr([0])
+    before = cluster.partition
+    assert cluster.reassign([2, 1, 0]) == OK
+    assert (cluster.partition.replicas, cluster.partition.leader, cluster.partition.isr) == ([2, 1, 0], 0, [0])
+    assert cluster.partition.leader_epoch == before.leader_epoch
     end = len(cluster.log)
-    assert cluster.reassign([2, 1, 0]) == "" and len(cluster.log) == end, "it is so already"
+    assert cluster.reassign([2, 1, 0]) == OK and len(cluster.log) == end
 
 
-def test_the_leader_is_lost_in_the_middle() -> None:
-    cluster = Moving(3)
+def test_reassignment_survives_leader_failure() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
     cluster.reassign([3, 4])
-    cluster.lose(0)
-    assert cluster.p.leader == 1 and cluster.p.target == [3, 4]
-    assert cluster.isr([1, 2, 3, 4]) == ""
-    assert (cluster.p.replicas, cluster.p.leader, cluster.p.isr) == ([3, 4], 3, [3, 4])
+    cluster.fence(0)
+    assert cluster.partition.leader == 1 and cluster.partition.target == [3, 4]
+    assert cluster.alter_isr([1, 2, 3, 4]) == OK
+    assert (cluster.partition.replicas, cluster.partition.leader, cluster.partition.isr) == ([3, 4], 3, [3, 4])
 
 
-def test_the_broker_that_it_moves_to_dies_and_comes_back() -> None:
-    cluster = Moving(2)
+def test_reassignment_waits_for_fenced_new_replica() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([0, 4])
-    cluster.lose(4)
-    assert cluster.isr([0, 1, 4]) == "ClusterMismatch"
+    cluster.fence(4)
+    assert cluster.alter_isr([0, 1, 4]) == ClusterMismatch.code
     cluster.advance(60_000)
-    assert cluster.roles == ([0, 1, 4], [4], [0, 1]), "it waits"
-    cluster.start_again(4)
-    assert cluster.isr([0, 1, 4]) == ""
-    assert cluster.p.replicas == [0, 4]
+    assert cluster.assignment == ([0, 1, 4], [4], [0, 1])
+    cluster.restart_actor(4)
+    assert cluster.alter_isr([0, 1, 4]) == OK
+    assert cluster.partition.replicas == [0, 4]
 
 
-def test_it_is_not_completed_while_too_few_that_stay_are_there() -> None:
-    """Else an append would be refused that those who go could have taken."""
-    cluster = Moving(3)  # min.insync.replicas is 2
-    cluster.isr([0, 1])
-    assert cluster.reassign([1, 2, 3]) == ""
-    cluster.lose(1)
-    cluster.isr([0, 3])
-    assert cluster.p.target == [1, 2, 3], "of those that stay only 3 is in sync"
-    cluster.isr([0, 2, 3])
-    assert (cluster.p.replicas, cluster.p.isr) == ([1, 2, 3], [2, 3])
+def test_reassignment_waits_for_min_isr_among_target() -> None:
+    cluster = Cluster(3, brokers=BROKERS)  # min.insync.replicas is 2
+    cluster.alter_isr([0, 1])
+    assert cluster.reassign([1, 2, 3]) == OK
+    cluster.fence(1)
+    cluster.alter_isr([0, 3])
+    assert cluster.partition.target == [1, 2, 3]
+    cluster.alter_isr([0, 2, 3])
+    assert (cluster.partition.replicas, cluster.partition.isr) == ([1, 2, 3], [2, 3])
 
 
-def test_the_last_copy_that_is_there_is_not_given_up() -> None:
-    cluster = Moving(2)
-    cluster.lose(0)
-    cluster.lose(1)
-    cluster.start_again(0)
-    assert cluster.p.isr == [1], "the last in sync is waited for"
-    assert cluster.reassign([1]) == ""
-    assert cluster.p.replicas == [0, 1], "1 may not come back: then 0 is all there is"
-    cluster.start_again(1)
-    assert (cluster.p.replicas, cluster.p.leader) == ([1], 1)
+def test_reassignment_keeps_last_online_replica() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
+    cluster.fence(0)
+    cluster.fence(1)
+    cluster.restart_actor(0)
+    assert cluster.partition.isr == [1]
+    assert cluster.reassign([1]) == OK
+    assert cluster.partition.replicas == [0, 1]
+    cluster.restart_actor(1)
+    assert (cluster.partition.replicas, cluster.partition.leader) == ([1], 1)
 
 
-def test_a_dead_replica_is_replaced() -> None:
-    cluster = Moving(3)
-    cluster.lose(2)
+def test_fenced_replica_can_be_replaced() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
+    cluster.fence(2)
     cluster.reassign([0, 1, 4])
-    cluster.isr([0, 1, 4])
-    assert (cluster.p.replicas, cluster.p.isr) == ([0, 1, 4], [0, 1, 4])
+    cluster.alter_isr([0, 1, 4])
+    assert (cluster.partition.replicas, cluster.partition.isr) == ([0, 1, 4], [0, 1, 4])
 
 
-def test_a_new_coordinator_goes_on_with_it() -> None:
-    cluster = Moving(2)
+def test_reassignment_survives_failover() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3])
-    cluster.restart()
-    cluster.isr([0, 1, 2, 3])
-    assert cluster.p.replicas == [2, 3]
+    cluster.fail_over()
+    cluster.alter_isr([0, 1, 2, 3])
+    assert cluster.partition.replicas == [2, 3]
 
 
-def test_a_coordinator_that_ended_between_the_last_in_sync_and_the_end_leaves_that_to_the_next() -> None:
-    cluster = Moving(2)
+def test_new_controller_repeats_uncommitted_completion() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3])
-    cluster.isr([0, 1, 2, 3])
-    while cluster.p.replicas == [2, 3]:  # the record of the completion was not committed
+    cluster.alter_isr([0, 1, 2, 3])
+    while cluster.partition.replicas == [2, 3]:
         cluster.log.pop()
-        cluster.restart()
+        cluster.fail_over()
     for broker_id in range(BROKERS):
-        cluster.start_again(broker_id)
-    assert cluster.p.target in ([2, 3], [])
-    cluster.validate_converges()
+        cluster.restart_actor(broker_id)
+    assert cluster.partition.target in ([2, 3], [])
+    assert_converges(cluster)
 
 
-def test_a_replica_that_is_just_being_added_leads_uncleanly_only_on_request() -> None:
-    """It may have nothing at all; completed then, those that come back would delete what they have."""
-    cluster = Moving(2, **{"unclean.leader.election.enable": "true", "min.insync.replicas": "1"})
+def test_added_replica_is_elected_uncleanly_only_on_request() -> None:
+    """It may be empty, and completing the reassignment would then delete the other copies."""
+    cluster = Cluster(2, brokers=BROKERS, **{"unclean.leader.election.enable": "true", "min.insync.replicas": "1"})
     cluster.reassign([4])
-    cluster.lose(1)
-    cluster.lose(0)
+    cluster.fence(1)
+    cluster.fence(0)
     cluster.advance(60_000)
-    assert cluster.roles == ([0, 1, 4], [4], [0]) and cluster.p.leader == 0
-    cluster.start_again(1)
+    assert cluster.assignment == ([0, 1, 4], [4], [0]) and cluster.partition.leader == 0
+    cluster.restart_actor(1)
     cluster.advance(60_000)
-    assert (cluster.p.leader, cluster.p.isr, cluster.p.unclean_epoch) == (1, [1], cluster.p.leader_epoch)
-    cluster.lose(1)
-    assert cluster.call(ElectLeadersRequest([(cluster.p.topic_id, 0)], unclean=True)).moved == 1
-    assert cluster.p.leader == 4
+    assert (cluster.partition.leader, cluster.partition.isr, cluster.partition.unclean_epoch) == (
+        1,
+        [1],
+        cluster.partition.leader_epoch,
+    )
+    cluster.fence(1)
+    assert cluster.call(ElectLeadersRequest([(cluster.partition.topic_id, 0)], unclean=True)).moved == 1
+    assert cluster.partition.leader == 4
 
 
-def test_a_topic_that_is_deleted_meanwhile_is_gone() -> None:
-    cluster = Moving(2)
+def test_topic_deletion_ends_reassignment() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3])
     cluster.change(DeleteTopicsRequest(["t"]))
     assert not cluster.state.reassigning
@@ -254,32 +288,32 @@ def test_a_topic_that_is_deleted_meanwhile_is_gone() -> None:
 @pytest.mark.parametrize(
     ("replicas", "error"),
     [
-        ([], "InvalidReplicaAssignment"),
-        ([1, 1], "InvalidReplicaAssignment"),
-        ([1, 9], "InvalidReplicaAssignment"),
-        ([1, -1], "InvalidReplicaAssignment"),
-        ([1, 4], "InvalidReplicaAssignment"),  # not alive
-        (None, "NoReassignmentInProgress"),
+        ([], InvalidReplicaAssignment.code),
+        ([1, 1], InvalidReplicaAssignment.code),
+        ([1, 9], InvalidReplicaAssignment.code),
+        ([1, -1], InvalidReplicaAssignment.code),
+        ([1, 4], InvalidReplicaAssignment.code),
+        (None, NoReassignmentInProgress.code),
     ],
 )
-def test_what_is_refused_changes_nothing(replicas: list[int] | None, error: str) -> None:
-    cluster = Moving(2)
-    cluster.stop("b4.0")
+def test_rejected_reassignment_changes_nothing(replicas: list[int] | None, error: int) -> None:
+    cluster = Cluster(2, brokers=BROKERS)
+    cluster.disconnect("b4.0")
     cluster.advance(60_000)
     end = len(cluster.log)
     assert cluster.reassign(replicas, throttle=5) == error
     assert len(cluster.log) == end
 
 
-def test_fewer_replicas_than_the_topics_own_minimum_are_refused() -> None:
-    cluster = Moving(3, **{"min.insync.replicas": "2"})
-    assert cluster.reassign([1]) == "ConfigError"
-    assert cluster.reassign([1, 4]) == ""
+def test_target_below_explicit_min_isr_is_rejected() -> None:
+    cluster = Cluster(3, brokers=BROKERS, **{"min.insync.replicas": "2"})
+    assert cluster.reassign([1]) == ConfigError.code
+    assert cluster.reassign([1, 4]) == OK
 
 
-def test_each_partition_of_a_request_is_on_its_own() -> None:
-    cluster = Moving(2, partitions=3)
-    topic_id = cluster.p.topic_id
+def test_partitions_of_one_request_are_independent() -> None:
+    cluster = Cluster(2, partitions=3, brokers=BROKERS)
+    topic_id = cluster.partition.topic_id
     changes = [
         Reassignment(topic_id, 0, [2, 3]),
         Reassignment(topic_id, 0, [3, 4]),
@@ -289,17 +323,17 @@ def test_each_partition_of_a_request_is_on_its_own() -> None:
     ]
     results = cluster.call(ReassignPartitionsRequest(changes)).results
     assert [r.error for r in results] == [
-        "",
-        "InvalidReplicaAssignment",
-        "UnknownTopicOrPartition",
-        "UnknownTopicOrPartition",
-        "",
+        OK,
+        InvalidReplicaAssignment.code,
+        UnknownTopicOrPartition.code,
+        UnknownTopicOrPartition.code,
+        OK,
     ]
-    assert [cluster.of(n).target for n in range(3)] == [[2, 3], [], [3, 4]]
+    assert [cluster.partition_at(n).target for n in range(3)] == [[2, 3], [], [3, 4]]
 
 
-def test_the_throttle_is_set_by_the_call_and_left_alone_by_a_cancel() -> None:
-    cluster = Moving(2)
+def test_throttle_is_set_by_request_and_kept_by_cancellation() -> None:
+    cluster = Cluster(2, brokers=BROKERS)
     cluster.reassign([2, 3], throttle=1_000_000)
     assert cluster.state.reassignment_throttle == 1_000_000
     cluster.reassign(None)
@@ -308,40 +342,44 @@ def test_the_throttle_is_set_by_the_call_and_left_alone_by_a_cancel() -> None:
     assert cluster.state.reassignment_throttle == 0
 
 
-def test_a_changed_minimum_lets_it_be_completed() -> None:
-    cluster = Moving(3, **{"min.insync.replicas": "3"})
-    cluster.lose(2)
-    assert cluster.reassign([0, 2, 4]) == ""
-    cluster.isr([0, 1, 4])
-    assert cluster.p.target == [0, 2, 4]
+def test_lowering_min_isr_completes_reassignment() -> None:
+    cluster = Cluster(3, brokers=BROKERS, **{"min.insync.replicas": "3"})
+    cluster.fence(2)
+    assert cluster.reassign([0, 2, 4]) == OK
+    cluster.alter_isr([0, 1, 4])
+    assert cluster.partition.target == [0, 2, 4]
     cluster.change(AlterConfigRequest("t", {"min.insync.replicas": "2"}))
-    assert (cluster.p.replicas, cluster.p.isr) == ([0, 2, 4], [0, 4])
+    assert (cluster.partition.replicas, cluster.partition.isr) == ([0, 2, 4], [0, 4])
 
 
 @pytest.mark.parametrize("seed", range(80))
-def test_whatever_happens_meanwhile_only_who_holds_all_acked_records_leads(seed: int) -> None:
-    """The model of test_leadership, with reassignments: `holds` has every record that could have been acked."""
+def test_random_reassignments_elect_only_complete_replicas(seed: int) -> None:
+    """The model's `complete` set has the replicas with every record that could have been acknowledged."""
     rng = random.Random(seed)
-    cluster = Moving(rng.choice([2, 3]))
-    holds = set(cluster.p.isr)
-    before = cluster.p
+    cluster = Cluster(rng.choice([2, 3]), brokers=BROKERS)
+    complete = set(cluster.partition.isr)
+    before = cluster.partition
     for _ in range(150):
-        minimum = int(cluster.minimum())
+        minimum = cluster.min_isr
         broker_id = rng.randrange(BROKERS)
         match rng.choice(EVENTS):
-            case "lose" if cluster.machine.has_session(cluster.incarnation(broker_id)):
-                cluster.lose(broker_id)
+            case "lose" if cluster.controller.has_session(cluster.incarnation(broker_id)):
+                cluster.fence(broker_id)
             case "start":
-                cluster.start_again(broker_id)
+                cluster.restart_actor(broker_id)
             case "pass":
-                cluster.advance(rng.choice([1, SessionTimeouts.reconnect_ms, SessionTimeouts.actor_ms]))
+                cluster.advance(rng.choice([1, TIMEOUTS.reconnect_ms, TIMEOUTS.actor_ms]))
             case "shrink" | "grow" as change:
-                p = cluster.p
-                wished = set(p.isr) - {broker_id} if change == "shrink" else {*p.isr, broker_id}
-                if (p.leader, 0) not in cluster.state.fenced_actors and p.leader in wished and broker_id in p.replicas:
+                p = cluster.partition
+                proposed = set(p.isr) - {broker_id} if change == "shrink" else {*p.isr, broker_id}
+                if (
+                    (p.leader, 0) not in cluster.state.fenced_actors
+                    and p.leader in proposed
+                    and broker_id in p.replicas
+                ):
                     try:
-                        if cluster.isr(sorted(wished)) == "":
-                            holds |= wished  # the leader has seen it caught up
+                        if cluster.alter_isr(sorted(proposed)) == OK:
+                            complete |= proposed
                     except ClusterMismatch:
                         pass
             case "reassign":
@@ -349,18 +387,74 @@ def test_whatever_happens_meanwhile_only_who_holds_all_acked_records_leads(seed:
             case "cancel":
                 cluster.reassign(None)
             case "restart":
-                cluster.restart()
+                cluster.fail_over()
             case "prefer":
                 cluster.call(ElectLeadersRequest(None))
-        after = cluster.p
-        assert after.leader in holds, "a leader lacks records that were acked"
-        assert after.isr and set(after.isr) <= holds and set(after.elr) <= holds
+        after = cluster.partition
+        assert after.leader in complete
+        assert after.isr and set(after.isr) <= complete and set(after.elr) <= complete
         assert after.leader_epoch >= before.leader_epoch and after.partition_epoch >= before.partition_epoch
         if after.leader != before.leader:
             assert after.leader_epoch > before.leader_epoch
         if after != before:
             assert after.partition_epoch > before.partition_epoch
-        if len(after.isr) >= max(1, min(minimum, int(cluster.minimum()))):  # records are acked by these
-            holds = set(after.isr)
+        if len(after.isr) >= max(1, min(minimum, cluster.min_isr)):
+            complete = set(after.isr)
         before = after
-    cluster.validate_converges()
+    assert_converges(cluster)
+
+
+def test_reassignment_keeps_old_replica_while_leader_is_suspect() -> None:
+    """Broker 1 is out of sync, but it may have the only good copy of the records that broker 0 has lost."""
+    cluster = Cluster(2, brokers=BROKERS)
+    assert cluster.alter_isr([0]) == OK
+    cluster.resign(0, ResignReason.SUSPECT)
+    assert cluster.reassign([0, 2]) == OK
+    assert cluster.alter_isr([0, 2]) == OK
+    assert cluster.assignment == ([0, 1, 2], [2], [0, 2])
+    cluster.report(0, 0, 10)
+    assert cluster.assignment == ([0, 2], [], [0, 2])
+
+
+def test_shrinking_waits_for_suspect_follower() -> None:
+    cluster = Cluster(3, **{"min.insync.replicas": "1"})
+    cluster.resign(1, ResignReason.SUSPECT)
+    assert cluster.reassign([0, 1]) == OK
+    assert cluster.partition.removing == [2]
+    assert cluster.alter_isr([0, 1, 2]) == OK
+    assert cluster.partition.replicas == [0, 1]
+
+
+def test_suspect_replica_can_be_removed() -> None:
+    cluster = Cluster(3, brokers=BROKERS)
+    cluster.resign(2, ResignReason.SUSPECT)
+    assert cluster.reassign([0, 1, 3]) == OK
+    assert cluster.alter_isr([0, 1, 3]) == OK
+    assert (cluster.partition.replicas, cluster.partition.suspect) == ([0, 1, 3], [])
+
+
+@pytest.mark.parametrize("target", [None, [0], [0, 3]])
+def test_added_replica_is_not_dropped_while_remaining_one_is_suspect(target: list[int] | None) -> None:
+    cluster = Cluster(1, brokers=BROKERS)
+    assert cluster.reassign([0, 2]) == OK
+    cluster.resign(0, ResignReason.SUSPECT)
+    assert cluster.reassign(target) == NotEnoughReplicas.code
+    assert cluster.partition.replicas == [0, 2]
+
+
+def test_partition_returns_to_same_replica_actor() -> None:
+    cluster = Harness()
+    cluster.broker(0, pool=4)
+    cluster.create("t", 4)
+    cluster.broker(1, pool=1)
+    topic = cluster.state.topics["t"]
+    slot = cluster.state.slot_of(topic.partitions[3], 0)
+    for old, new in ((0, 1), (1, 0)):
+        cluster.call(ReassignPartitionsRequest([Reassignment(topic.topic_id, 3, [new])]))
+        partition = topic.partitions[3]
+        actors = [cluster.state.actor_of(partition, broker_id) for broker_id in (old, new)]
+        members = [(actor.broker_id, actor.incarnation) for actor in actors]
+        proposal = AlterPartition(topic.topic_id, 3, partition.leader_epoch, partition.partition_epoch, members)
+        cluster.call(AlterPartitionsRequest(old, actors[0].slot, actors[0].incarnation, [proposal]))
+        assert topic.partitions[3].replicas == [new]
+    assert cluster.state.slot_of(topic.partitions[3], 0) == slot == 3

@@ -1,23 +1,41 @@
-"""Topics: creation, deletion, added partitions, settings, and every bad input."""
+"""Topic creation, deletion, new partitions and settings, and the offsets topic."""
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.controller import Append, Call
-from rayqueue.coordination.metadata import PartitionRecord
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.coordination.controller import Append, Call, SessionClosed, SessionOpened
+from rayqueue.coordination.metadata import GROUPS, GroupActorRecord, MetadataImage, PartitionRecord
 from rayqueue.coordination.topics import check_cluster_config
-from rayqueue.errors import ConfigError
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterMismatch,
+    ConfigError,
+    InvalidPartitions,
+    InvalidReplicationFactor,
+    InvalidTopic,
+    RequestTimeout,
+    SchemaMismatch,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+)
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
+    CreateGroupsTopic,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
     MetadataRequest,
     NamedError,
+    RegisterGroupActor,
     TopicSpec,
+    TopicsResponse,
 )
-from tests.unit.coordination.harness import Harness, create, spec
+from tests.unit.coordination.harness import OK, Harness, create, dump, spec
+
+# --- Validation and settings ---
 
 
 @pytest.fixture
@@ -29,14 +47,15 @@ def cluster() -> Harness:
 
 
 def failure(cluster: Harness, topic: TopicSpec) -> NamedError:
+    """Returns the error of a creation that must fail without appending records."""
     end = len(cluster.log)
     (result,) = cluster.call(create(topic)).results
-    assert len(cluster.log) == end, "a refused topic left records"
+    assert len(cluster.log) == end
     assert result.error
     return result
 
 
-def test_a_created_topic_is_described_with_its_leaders_and_settings(cluster: Harness) -> None:
+def test_created_topic_is_described(cluster: Harness) -> None:
     response = cluster.create("clicks", 3, **{"retention.ms": "1000"})
     assert response.results == [NamedError("clicks")]
     metadata = cluster.call(MetadataRequest(["clicks", "absent"]))
@@ -50,56 +69,56 @@ def test_a_created_topic_is_described_with_its_leaders_and_settings(cluster: Har
     assert not topic.typed and topic.schema == b"key,value"
 
 
-def test_topics_of_one_request_succeed_and_fail_each_on_its_own(cluster: Harness) -> None:
+def test_topics_of_one_request_are_independent(cluster: Harness) -> None:
     response = cluster.change(create(spec("a"), spec("bad name"), spec("a"), spec("b", 2)))
-    assert [r.error for r in response.results] == ["", "InvalidTopic", "TopicAlreadyExists", ""]
+    assert [r.error for r in response.results] == [OK, InvalidTopic.code, TopicAlreadyExists.code, OK]
     assert set(cluster.state.topics) == {"a", "b"}
 
 
 @pytest.mark.parametrize(
-    "name", ["", ".", "..", "a b", "a/b", "../x", "ä", "a\n", "a\x00", "x" * 250, "__consumer_offsets"]
+    "name", [OK, ".", "..", "a b", "a/b", "../x", "ä", "a\n", "a\x00", "x" * 250, "__consumer_offsets"]
 )
-def test_a_bad_name_is_refused(cluster: Harness, name: str) -> None:
-    assert failure(cluster, spec(name)).error == "InvalidTopic"
+def test_invalid_name_is_rejected(cluster: Harness, name: str) -> None:
+    assert failure(cluster, spec(name)).error == InvalidTopic.code
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-9", "...", "x" * 249])
-def test_a_good_name_is_taken(cluster: Harness, name: str) -> None:
-    assert cluster.create(name).results[0].error == ""
+def test_valid_name_is_accepted(cluster: Harness, name: str) -> None:
+    assert cluster.create(name).results[0].error == OK
 
 
 @pytest.mark.parametrize("partitions", [0, -2, 100_001])
-def test_a_bad_number_of_partitions_is_refused(cluster: Harness, partitions: int) -> None:
-    assert failure(cluster, spec("a", partitions)).error == "InvalidPartitions"
+def test_invalid_partition_count_is_rejected(cluster: Harness, partitions: int) -> None:
+    assert failure(cluster, spec("a", partitions)).error == InvalidPartitions.code
 
 
-def test_the_limit_counts_the_partitions_of_the_whole_cluster() -> None:
+def test_max_partitions_applies_to_whole_cluster() -> None:
     cluster = Harness({"max.partitions": 5})
     cluster.broker(0)
-    assert cluster.create("a", 3).results[0].error == ""
-    assert failure(cluster, spec("b", 3)).error == "InvalidPartitions"
+    assert cluster.create("a", 3).results[0].error == OK
+    assert failure(cluster, spec("b", 3)).error == InvalidPartitions.code
     both = cluster.change(create(spec("c", 2), spec("d", 1)))
-    assert [r.error for r in both.results] == ["", "InvalidPartitions"]
-    assert cluster.change(DeleteTopicsRequest(["a"])).results[0].error == ""
-    assert cluster.create("e", 3).results[0].error == ""
+    assert [r.error for r in both.results] == [OK, InvalidPartitions.code]
+    assert cluster.change(DeleteTopicsRequest(["a"])).results[0].error == OK
+    assert cluster.create("e", 3).results[0].error == OK
 
 
-def test_a_replication_factor_above_the_brokers_or_below_one_is_refused(cluster: Harness) -> None:
+def test_invalid_replication_factor_is_rejected(cluster: Harness) -> None:
     above = failure(cluster, spec("a", replication_factor=4))
-    assert above.error == "InvalidReplicationFactor"
-    assert failure(cluster, spec("a", replication_factor=0)).error == "InvalidReplicationFactor"
+    assert above.error == InvalidReplicationFactor.code
+    assert failure(cluster, spec("a", replication_factor=0)).error == InvalidReplicationFactor.code
 
 
-def test_without_brokers_nothing_can_be_created() -> None:
-    nobody = failure(Harness(), spec("a"))
-    assert nobody.error == "InvalidReplicationFactor"
+def test_creation_without_brokers_fails() -> None:
+    result = failure(Harness(), spec("a"))
+    assert result.error == InvalidReplicationFactor.code
 
 
 @pytest.mark.parametrize(
     ("brokers", "config", "factor"),
     [(1, {}, 1), (2, {}, 2), (3, {}, 3), (5, {}, 3), (3, {"default.replication.factor": 1}, 1)],
 )
-def test_the_default_replication_factor(brokers: int, config: dict[str, int], factor: int) -> None:
+def test_default_replication_factor(brokers: int, config: dict[str, int], factor: int) -> None:
     cluster = Harness(config)
     for broker_id in range(brokers):
         cluster.broker(broker_id)
@@ -108,13 +127,12 @@ def test_the_default_replication_factor(brokers: int, config: dict[str, int], fa
     assert cluster.state.configs(cluster.state.topics["a"])["min.insync.replicas"] == str(max(1, factor - 1))
 
 
-def test_a_default_counts_brokers_that_are_away(cluster: Harness) -> None:
-    """Else a topic made in that moment would have fewer replicas for ever, and nobody would have asked for it."""
-    cluster.stop("b2.0")
+def test_default_replication_factor_counts_fenced_brokers(cluster: Harness) -> None:
+    cluster.disconnect("b2.0")
     cluster.advance(60_000)
     assert len(cluster.state.unfenced_brokers()) == 2
-    refused = failure(cluster, spec("a"))
-    assert refused.error == "InvalidReplicationFactor"
+    result = failure(cluster, spec("a"))
+    assert result.error == InvalidReplicationFactor.code
     assert cluster.change(create(spec("a", replication_factor=2))).results == [NamedError("a")]
 
 
@@ -134,93 +152,92 @@ def test_a_default_counts_brokers_that_are_away(cluster: Harness) -> None:
         ({"min.insync.replicas": "4"}, "min.insync.replicas"),
     ],
 )
-def test_a_bad_setting_is_refused_with_what_to_do(cluster: Harness, configs: dict[str, str], hint: str) -> None:
+def test_invalid_setting_is_rejected(cluster: Harness, configs: dict[str, str], hint: str) -> None:
     result = failure(cluster, spec("a", configs=configs))
-    assert result.error == "ConfigError" and hint in result.message
+    assert result.error == ConfigError.code and hint in result.message
 
 
-def test_routing_columns_must_be_there_and_hashable(cluster: Harness) -> None:
-    assert failure(cluster, spec("a", schema=b"bad")).error == "SchemaMismatch"
-    assert failure(cluster, spec("a", key_column="user")).error == "SchemaMismatch"
+def test_key_columns_must_exist_and_be_hashable(cluster: Harness) -> None:
+    assert failure(cluster, spec("a", schema=b"bad")).error == SchemaMismatch.code
+    assert failure(cluster, spec("a", key_column="user")).error == SchemaMismatch.code
     missing = failure(cluster, spec("a", schema=b"user,speed!", key_column="usr"))
-    assert missing.error == "SchemaMismatch"
+    assert missing.error == SchemaMismatch.code
     assert failure(cluster, spec("a", schema=b"user,speed!", key_column="speed")).error
     by = {"partition.by": "speed"}
-    assert failure(cluster, spec("a", schema=b"user,speed!", configs=by)).error == "ConfigError"
+    assert failure(cluster, spec("a", schema=b"user,speed!", configs=by)).error == ConfigError.code
     good = spec("a", schema=b"user,speed!", key_column="user", configs={"partition.by": "user"})
     assert cluster.change(create(good)).results == [NamedError("a")]
     assert cluster.state.topics["a"].typed and cluster.state.topics["a"].key_column == "user"
 
 
-def test_defaults_come_from_the_cluster_and_a_topic_overrides_them() -> None:
+def test_topic_settings_override_cluster_defaults() -> None:
     cluster = Harness({"retention.ms": 5, "partitioner": "sticky", "num.partitions": 4})
     cluster.broker(0)
     cluster.change(create(spec("a", -1), spec("b", 1, configs={"retention_ms": "7"})))
     topics = {t.name: t for t in cluster.call(MetadataRequest(None)).topics}
     assert len(topics["a"].partitions) == 4
     assert topics["a"].configs["retention.ms"] == "5" and topics["b"].configs["retention.ms"] == "7"
-    # a topic's own partition.by wins over a partitioner that is only the default
     cluster.change(create(spec("c", schema=b"user", configs={"partition.by": "user"})))
     config = cluster.state.topic_config(cluster.state.topics["c"])
     assert (config.partition_by, config.partitioner) == ("user", "default")
 
 
-def test_settings_are_altered_all_or_none(cluster: Harness) -> None:
+def test_config_change_is_atomic(cluster: Harness) -> None:
     cluster.create("a", 1, **{"retention.ms": "1000", "segment.bytes": "2048"})
     end = len(cluster.log)
     (bad,) = cluster.call(AlterConfigRequest("a", {"retention.ms": "5", "segment.bytes": "1"})).results
-    assert bad.error == "ConfigError" and len(cluster.log) == end
+    assert bad.error == ConfigError.code and len(cluster.log) == end
     done = cluster.change(AlterConfigRequest("a", {"retention_ms": "5", "segment.bytes": None, "flush.ms": "10"}))
     assert done.results == [NamedError("a")]
     assert cluster.state.topics["a"].overrides == {"retention.ms": "5", "flush.ms": "10"}
     end = len(cluster.log)
     assert cluster.call(AlterConfigRequest("a", {"flush.ms": "10"})).results == [NamedError("a")]
-    assert len(cluster.log) == end, "setting what is set already needs no record"
-    assert cluster.call(AlterConfigRequest("b", {})).results[0].error == "UnknownTopicOrPartition"
-    assert cluster.call(AlterConfigRequest("a", {"retention": "1"})).results[0].error == "ConfigError"
-    assert cluster.call(AlterConfigRequest("a", {"partition.by": "key"})).results[0].error == "ConfigError"
+    assert len(cluster.log) == end
+    assert cluster.call(AlterConfigRequest("b", {})).results[0].error == UnknownTopicOrPartition.code
+    assert cluster.call(AlterConfigRequest("a", {"retention": "1"})).results[0].error == ConfigError.code
+    assert cluster.call(AlterConfigRequest("a", {"partition.by": "key"})).results[0].error == ConfigError.code
 
 
-def test_more_replicas_in_sync_than_there_are_cannot_be_asked_for(cluster: Harness) -> None:
+def test_min_isr_above_replication_factor_is_rejected(cluster: Harness) -> None:
     cluster.create("a", 1, **{"min.insync.replicas": "1"})
     (bad,) = cluster.call(AlterConfigRequest("a", {"min_insync_replicas": "4"})).results
-    assert bad.error == "ConfigError"
+    assert bad.error == ConfigError.code
     assert cluster.state.topics["a"].overrides == {"min.insync.replicas": "1"}
 
 
-def test_a_default_that_a_topic_cannot_meet_is_refused_when_it_is_created_or_comes_back() -> None:
+def test_default_min_isr_is_checked_at_creation_and_reset() -> None:
     cluster = Harness({"min.insync.replicas": 2})
     cluster.broker(0)
     assert failure(cluster, spec("a")).message
-    assert cluster.create("a", 1, **{"min.insync.replicas": "1"}).results[0].error == ""
+    assert cluster.create("a", 1, **{"min.insync.replicas": "1"}).results[0].error == OK
     (bad,) = cluster.call(AlterConfigRequest("a", {"min.insync.replicas": None})).results
-    assert bad.error == "ConfigError"
-    assert cluster.change(AlterConfigRequest("a", {"retention.ms": "5"})).results[0].error == ""
+    assert bad.error == ConfigError.code
+    assert cluster.change(AlterConfigRequest("a", {"retention.ms": "5"})).results[0].error == OK
 
 
-def test_a_deleted_topic_is_gone_and_its_successor_is_another_topic(cluster: Harness) -> None:
+def test_recreated_topic_has_new_id(cluster: Harness) -> None:
     cluster.create("a", 2)
     first = cluster.state.topics["a"].topic_id
-    answers = cluster.change(DeleteTopicsRequest(["a", "nope", "a"])).results
-    assert [r.error for r in answers] == ["", "UnknownTopicOrPartition", "UnknownTopicOrPartition"]
+    results = cluster.change(DeleteTopicsRequest(["a", "nope", "a"])).results
+    assert [r.error for r in results] == [OK, UnknownTopicOrPartition.code, UnknownTopicOrPartition.code]
     assert cluster.call(MetadataRequest(None)).topics == []
     cluster.create("a", 1)
     assert cluster.state.topics["a"].topic_id != first
     assert cluster.state.topics["a"].overrides == {}
 
 
-def test_partitions_are_added_and_never_taken_away(cluster: Harness) -> None:
+def test_partitions_can_only_be_added(cluster: Harness) -> None:
     cluster.create("a", 2)
     before = list(cluster.state.topics["a"].partitions)
     assert cluster.change(CreatePartitionsRequest("a", 5)).results == [NamedError("a")]
     assert cluster.state.topics["a"].partitions[:2] == before
     assert [p.partition for p in cluster.state.topics["a"].partitions] == [0, 1, 2, 3, 4]
-    for total, error in ((4, "InvalidPartitions"), (0, "InvalidPartitions"), (200_000, "InvalidPartitions")):
+    for total, error in ((4, InvalidPartitions.code), (0, InvalidPartitions.code), (200_000, InvalidPartitions.code)):
         assert cluster.call(CreatePartitionsRequest("a", total)).results[0].error == error
-    assert cluster.call(CreatePartitionsRequest("b", 2)).results[0].error == "UnknownTopicOrPartition"
+    assert cluster.call(CreatePartitionsRequest("b", 2)).results[0].error == UnknownTopicOrPartition.code
 
 
-def test_every_partition_begins_in_sync_with_a_leader(cluster: Harness) -> None:
+def test_new_partitions_start_in_sync(cluster: Harness) -> None:
     cluster.create("a", 6)
     for record in cluster.state.topics["a"].partitions:
         assert isinstance(record, PartitionRecord)
@@ -238,15 +255,216 @@ def test_every_partition_begins_in_sync_with_a_leader(cluster: Harness) -> None:
         ({"socket.request.max.bytes": 1024, "max.message.bytes": 2048}, "socket.request.max.bytes"),
     ],
 )
-def test_settings_of_a_cluster_are_checked_against_each_other(config: dict[str, object], hint: str) -> None:
+def test_contradictory_cluster_settings_are_rejected(config: dict[str, object], hint: str) -> None:
     check_cluster_config(BrokerConfig.parse({"retention.ms": 5, "port": 9500}))
     with pytest.raises(ConfigError, match=hint):
         check_cluster_config(BrokerConfig.parse(config))
 
 
-def test_what_belongs_together_is_appended_at_once(cluster: Harness) -> None:
-    """A successor finds all of a topic's partitions, or none."""
-    cluster.unanswered.add(99)
+def test_topic_is_created_in_one_raft_entry(cluster: Harness) -> None:
+    cluster.pending.add(99)
     effects = cluster.step(Call(99, create(spec("whole", 3))))
     (appended,) = (effect for effect in effects if isinstance(effect, Append))
     assert sum(isinstance(record, PartitionRecord) for record in appended.records) == 3
+
+
+# --- Retries and timeouts ---
+
+
+@pytest.fixture
+def small_cluster() -> Harness:
+    """Three brokers with one replica actor each."""
+    harness = Harness()
+    for broker_id in range(3):
+        harness.broker(broker_id, pool=1)
+    return harness
+
+
+ID = b"sixteen bytes id"
+
+
+def with_id(name: str, topic_id: bytes = ID) -> TopicSpec:
+    return msgspec.structs.replace(spec(name), topic_id=topic_id)
+
+
+def errors(response: TopicsResponse) -> list[int]:
+    return [result.error for result in response.results]
+
+
+def test_creation_is_idempotent_by_topic_id(small_cluster: Harness) -> None:
+    for _ in range(2):
+        assert errors(small_cluster.change(create(with_id("a")))) == [OK]
+    assert errors(small_cluster.change(create(with_id("a", ID.upper())))) == [TopicAlreadyExists.code]
+    assert list(small_cluster.state.topics_by_id) == [ID]
+
+
+def test_retried_creation_does_not_restore_deleted_topic(small_cluster: Harness) -> None:
+    small_cluster.change(create(with_id("a")))
+    small_cluster.change(DeleteTopicsRequest(["a"]))
+    assert errors(small_cluster.change(create(with_id("a")))) == [OK]
+    assert not small_cluster.state.topics
+
+
+@pytest.mark.parametrize("topic_id", [b"../short", ID + b"!", ID])
+def test_malformed_or_duplicate_topic_id_is_rejected(small_cluster: Harness, topic_id: bytes) -> None:
+    assert errors(small_cluster.change(create(with_id("a"), with_id("b", topic_id)))) == [OK, InvalidTopic.code]
+    assert errors(small_cluster.change(create(with_id("b", topic_id)))) == [InvalidTopic.code]
+
+
+def test_retried_create_partitions_waits_for_leaders(small_cluster: Harness) -> None:
+    small_cluster.create("a")
+    calls = [small_cluster.send(CreatePartitionsRequest("a", 3)) for _ in range(2)]
+    assert small_cluster.pending == set(calls)
+    small_cluster.apply_all()
+    assert [errors(small_cluster.responses[call]) for call in calls] == [[OK], [OK]]
+
+
+def test_concurrent_creation_waits_for_leaders(small_cluster: Harness) -> None:
+    calls = [small_cluster.send(create(spec("a"))) for _ in range(2)]
+    assert small_cluster.pending == set(calls)
+    small_cluster.apply_all()
+    assert [errors(small_cluster.responses[call]) for call in calls] == [[OK], [TopicAlreadyExists.code]]
+
+
+def test_only_delayed_topics_time_out(small_cluster: Harness) -> None:
+    small_cluster.send(create(with_id("a"), spec("b")))
+    small_cluster.disconnect(small_cluster.incarnation(small_cluster.state.topics["a"].partitions[0].leader))
+    call = small_cluster.send(create(with_id("a"), spec("b"), spec("bad name"), timeout_ms=1))
+    small_cluster.apply_all()
+    small_cluster.advance(1)
+    assert errors(small_cluster.responses[call]) == [RequestTimeout.code, TopicAlreadyExists.code, InvalidTopic.code]
+
+
+def test_creation_stops_waiting_for_replaced_leader(small_cluster: Harness) -> None:
+    small_cluster.send(create(spec("a")))
+    call = small_cluster.send(create(spec("a")))
+    small_cluster.fence(small_cluster.state.topics["a"].partitions[0].leader)
+    small_cluster.apply_all()
+    assert errors(small_cluster.responses[call]) == [TopicAlreadyExists.code]
+
+
+def test_config_change_times_out_if_not_applied(small_cluster: Harness) -> None:
+    small_cluster.create("a")
+    call = small_cluster.send(AlterConfigRequest("a", {"retention.ms": "5"}, 100))
+    small_cluster.advance(100)
+    (result,) = small_cluster.responses[call].results
+    assert result.error == RequestTimeout.code
+
+
+def test_only_creator_waits_for_fenced_leader(small_cluster: Harness) -> None:
+    mine = create(msgspec.structs.replace(with_id("a"), replication_factor=1))
+    first = small_cluster.send(mine)
+    small_cluster.fence(small_cluster.state.topics["a"].partitions[0].leader)
+    again = small_cluster.send(mine)
+    assert errors(small_cluster.call(create(spec("a")))) == [TopicAlreadyExists.code]
+    assert errors(small_cluster.call(CreatePartitionsRequest("a", 1))) == [OK]
+    assert errors(small_cluster.change(CreatePartitionsRequest("a", 2))) == [OK]
+    small_cluster.advance(mine.timeout_ms)
+    assert errors(small_cluster.responses[first]) == errors(small_cluster.responses[again]) == [RequestTimeout.code]
+
+
+def test_timeout_does_not_hide_topic_already_exists(small_cluster: Harness) -> None:
+    calls = [small_cluster.send(create(spec("a"), timeout_ms=1)) for _ in range(2)]
+    small_cluster.advance(1)
+    assert [errors(small_cluster.responses[call]) for call in calls] == [
+        [RequestTimeout.code],
+        [TopicAlreadyExists.code],
+    ]
+
+
+@pytest.mark.parametrize(("name", "command"), [("b", create(spec("b"))), ("a", CreatePartitionsRequest("a", 2))])
+def test_creation_completes_with_second_leader(small_cluster: Harness, name: str, command: object) -> None:
+    small_cluster.create("a")
+    call = small_cluster.send(command)
+    small_cluster.fence(small_cluster.state.topics[name].partitions[-1].leader)
+    assert call in small_cluster.pending
+    small_cluster.apply_all()
+    assert errors(small_cluster.responses[call]) == [OK]
+
+
+def test_deletion_times_out_if_not_applied(small_cluster: Harness) -> None:
+    small_cluster.create("a")
+    call = small_cluster.send(DeleteTopicsRequest(["a", "missing"], 100))
+    small_cluster.advance(100)
+    assert errors(small_cluster.responses[call]) == [RequestTimeout.code, UnknownTopicOrPartition.code]
+    assert not small_cluster.state.topics
+
+
+# --- The offsets topic and group coordinators ---
+
+
+def register(broker_id: int, incarnation: str) -> RegisterGroupActor:
+    return RegisterGroupActor(broker_id, incarnation, "127.0.0.1", 9200 + broker_id)
+
+
+def test_offsets_topic_is_created_once_with_its_own_settings() -> None:
+    cluster = Harness({"offsets.topic.num.partitions": 4, "retention.ms": 1000, "max.message.bytes": 2000})
+    for broker_id in range(3):
+        cluster.broker(broker_id)
+    assert errors(cluster.change(CreateGroupsTopic())) == [OK]
+    topic, end = cluster.state.topics[GROUPS_TOPIC], len(cluster.log)
+    assert (len(topic.partitions), topic.replication_factor) == (4, 3)
+    assert cluster.state.group_brokers() == {0, 1, 2}
+    configs = cluster.state.configs(topic)
+    assert (configs["retention.ms"], configs["max.message.bytes"]) == ("-1", "8388608")
+    assert errors(cluster.change(CreateGroupsTopic())) == [OK] and len(cluster.log) == end
+
+
+def test_offsets_topic_needs_enough_brokers() -> None:
+    cluster = Harness({"offsets.topic.replication.factor": 2})
+    cluster.broker(0)
+    assert cluster.state.group_brokers() == set()
+    assert errors(cluster.change(CreateGroupsTopic())) == [InvalidReplicationFactor.code]
+    cluster.broker(1)
+    assert errors(cluster.change(CreateGroupsTopic())) == [OK]
+    assert cluster.state.topics[GROUPS_TOPIC].replication_factor == 2
+
+
+def test_offsets_topic_cannot_be_created_deleted_or_extended_by_users(cluster: Harness) -> None:
+    assert errors(cluster.call(create(spec(GROUPS_TOPIC)))) == [InvalidTopic.code]
+    cluster.change(CreateGroupsTopic())
+    end = len(cluster.log)
+    assert errors(cluster.call(DeleteTopicsRequest([GROUPS_TOPIC]))) == [InvalidTopic.code]
+    assert errors(cluster.call(CreatePartitionsRequest(GROUPS_TOPIC, 8))) == [InvalidTopic.code]
+    assert len(cluster.log) == end
+    assert errors(cluster.change(AlterConfigRequest(GROUPS_TOPIC, {"segment.bytes": "100000"}))) == [OK]
+
+
+def test_new_group_coordinator_supersedes_old_one(cluster: Harness) -> None:
+    cluster.call(register(1, "g1.0"))
+    end = len(cluster.log)
+    cluster.call(register(1, "g1.0"))
+    assert len(cluster.log) == end
+    cluster.call(register(1, "g1.1"))
+    assert cluster.state.group_actors == {1: GroupActorRecord(1, "g1.1", "127.0.0.1", 9201)}
+    for _ in range(2):
+        with pytest.raises(ClusterMismatch):
+            cluster.call(register(1, "g1.0"))
+        cluster.call(register(1, "g1.1"))
+        cluster.fail_over()
+
+
+def test_group_coordinator_needs_registered_broker(cluster: Harness) -> None:
+    with pytest.raises(BrokerNotAvailable):
+        cluster.call(register(7, "x"))
+
+
+def test_group_coordinator_session_does_not_affect_partitions(cluster: Harness) -> None:
+    cluster.create("a", 6)
+    cluster.call(register(1, "g1.0"))
+    end = len(cluster.log)
+    cluster.step(SessionOpened("g1.0"))
+    assert cluster.controller.has_session("g1.0")
+    cluster.step(SessionClosed("g1.0"))
+    assert not cluster.controller.has_session("g1.0")
+    cluster.broker(1)
+    assert len(cluster.log) == end
+
+
+def test_snapshot_includes_group_coordinators(cluster: Harness) -> None:
+    cluster.call(register(0, "g0.0"))
+    cluster.call(register(0, "g0.1"))
+    cluster.change(CreateGroupsTopic())
+    image = MetadataImage.load(cluster.controller.image.dump(), cluster.config.topic_defaults)
+    assert dump(image.state) == dump(cluster.state)
+    assert image.is_superseded((0, GROUPS), "g0.0") and not image.is_superseded((0, -1), "g0.0")

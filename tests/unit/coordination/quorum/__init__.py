@@ -1,1 +1,0 @@
-"""The quorum, in parts and as a machine."""

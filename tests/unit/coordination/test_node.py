@@ -1,0 +1,234 @@
+"""The coordinator node: unsupported records, and the membership of the quorum."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.coordination.controller import Call, FormatCluster, Tick
+from rayqueue.coordination.metadata import (
+    SNAPSHOT_VERSION,
+    ClusterState,
+    CoordinatorRecord,
+    ProducerIdsRecord,
+    encode_record,
+)
+from rayqueue.coordination.node import (
+    VOTER_CHECK_INTERVAL_MS,
+    Activated,
+    CoordinatorNode,
+    Effect,
+    Event,
+    Halted,
+    RecordsCommitted,
+    Respond,
+    VoterCandidate,
+    VoterManager,
+    next_membership_change,
+)
+from rayqueue.coordination.placement import UNRESPONSIVE_MS, voters_wanted
+from rayqueue.coordination.topics import ControllerContext
+from rayqueue.errors import (
+    NotController,
+    UnsupportedVersion,
+)
+from rayqueue.protocol.controller import MetadataRequest
+from rayqueue.raft import messages as raft
+from rayqueue.raft.messages import Action, Membership, Voter
+from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode
+from tests.unit.coordination.harness import FakeSchemas
+
+# --- Unsupported records ---
+
+KNOWN = encode_record(ProducerIdsRecord(7))
+UNKNOWN_TYPE, UNKNOWN_FIELD = raft.encode([99, 1]), raft.encode([9, 7, "new"])
+UNSUPPORTED_ENTRIES = [
+    raft.Entry(2, 1, raft.RECORDS, raft.encode([KNOWN, UNKNOWN_TYPE])),
+    raft.Entry(2, 1, raft.RECORDS, raft.encode([KNOWN, UNKNOWN_FIELD])),
+    raft.Entry(2, 1, 77, b""),
+]
+
+
+def start_node(state: raft.PersistentState) -> CoordinatorNode:
+    context = ControllerContext(BrokerConfig.parse(None), FakeSchemas(), lambda: bytes(16))
+    return CoordinatorNode(RaftNode(v(1), state, RaftConfig(), Random(0), 0), context, ("host", 1))
+
+
+def run(node: CoordinatorNode, event: Event) -> list[Effect]:
+    """Steps the node, completes its writes, and returns all effects."""
+    effects = list(node.step(event, 0, 0))
+    while node.problem is None and node.raft.writes.completed < node.raft.writes.issued:
+        effects += node.step(raft.Persisted(node.raft.writes.issued), 0, 0)
+    node.validate()
+    return effects
+
+
+def assert_halted(node: CoordinatorNode, effects: list[Effect]) -> None:
+    assert isinstance(node.problem, UnsupportedVersion) and effects[-1] == Halted(node.problem)
+    assert not any(isinstance(effect, RecordsCommitted | Activated) for effect in effects)
+    assert node.controller is None and node.next_deadline_ms() is None
+    assert node.image.state.next_producer_id == 0
+    assert run(node, raft.VoteRequest(v(2), v(1), 99, 99, 99, forced=True)) == []
+    (respond,) = run(node, Call(9, MetadataRequest(None)))
+    assert isinstance(respond.response, NotController)
+
+
+@pytest.mark.parametrize("entry", UNSUPPORTED_ENTRIES)
+def test_leader_with_unsupported_entry_never_becomes_active(entry: raft.Entry) -> None:
+    node = start_node(raft.PersistentState(entries=[*raft.first_entries(Membership((v(1),))), entry]))
+    assert_halted(node, run(node, Tick()))
+
+
+@pytest.mark.parametrize("entry", UNSUPPORTED_ENTRIES)
+def test_standby_halts_at_unsupported_entry(entry: raft.Entry) -> None:
+    node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1), v(2), v(3))))))
+    assert_halted(node, run(node, raft.AppendRequest(v(2), v(1), 1, 1, 1, (entry,), 2, 0)))
+
+
+def test_unsupported_snapshot_halts_node() -> None:
+    snapshot = raft.Snapshot(5, 1, Membership((v(1),)), raft.encode([SNAPSHOT_VERSION + 1, 0, [], [], []]))
+    node = start_node(raft.PersistentState(1, None, snapshot, 5, 1))
+    assert_halted(node, run(node, Tick()))
+
+
+def test_active_coordinator_steps_down_at_unsupported_record() -> None:
+    node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1),)))))
+    run(node, Tick())
+    run(node, Call(1, FormatCluster("c1")))
+    assert run(node, Call(2, MetadataRequest(None, min_index=99))) == []
+    node.raft.step(raft.Propose(0, raft.encode([UNKNOWN_TYPE])), 0)
+    effects = run(node, Tick())
+    assert [type(effect) for effect in effects] == [raft.StepDown, Respond, Halted]
+    assert effects[1].response.retriable
+    assert_halted(node, effects)
+
+
+# --- Choosing voters ---
+
+
+def v(coordinator_id: int, directory_id: str = "x") -> Voter:
+    return Voter(coordinator_id, directory_id)
+
+
+def status(voters: str, learners: str = "", ready: str = "", me: int = 1) -> QuorumStatus:
+    """Returns a leader's status. Each digit is a coordinator id."""
+    membership = Membership(tuple(v(int(b)) for b in voters), tuple(v(int(b)) for b in learners))
+    peers = [PeerStatus(v(int(b)), 9, 0, b in ready or b in voters) for b in voters + learners if int(b) != me]
+    return QuorumStatus(v(me), "leader", 2, v(me), membership, 9, 9, peers)
+
+
+def coordinators(nodes: str, dead: str = "") -> list[VoterCandidate]:
+    """Returns the coordinators 1, 2, ... on the nodes that the letters name."""
+    return [VoterCandidate(v(b), node, str(b) not in dead) for b, node in enumerate(nodes, 1)]
+
+
+@pytest.mark.parametrize(("count", "wanted"), [(0, 1), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (100, 5)])
+def test_number_of_voters_is_odd(count: int, wanted: int) -> None:
+    assert voters_wanted(count, 5) == wanted
+
+
+@pytest.mark.parametrize(
+    ("quorum", "candidates", "change"),
+    [
+        (status("1"), coordinators("a"), None),
+        (status("1"), coordinators("ab"), None),
+        (status("123"), coordinators("abcd"), None),
+        (status("123"), coordinators("abcd", dead="3"), None),
+        (status("1"), coordinators("abc"), (Action.ADD_LEARNER, v(2))),
+        (status("1", "2", ready="2"), coordinators("abc"), (Action.ADD_LEARNER, v(3))),
+        (status("1", "23", ready="2"), coordinators("abc"), None),
+        (status("1", "23", ready="23"), coordinators("abc"), (Action.PROMOTE, v(2))),
+        (status("12", "3", ready="3"), coordinators("abc"), (Action.PROMOTE, v(3))),
+        (status("1", "2", ready="2"), coordinators("abc", dead="3"), None),
+        (status("129"), coordinators("abcd"), (Action.REMOVE, v(9))),
+        (status("12"), coordinators("abcd", dead="3"), (Action.ADD_LEARNER, v(4))),
+        (status("12", "3"), coordinators("abcd", dead="3"), (Action.REMOVE, v(3))),
+        (status("12", "9"), coordinators("abc"), (Action.REMOVE, v(9))),
+        (status("9", me=9), coordinators("ab"), None),
+        (status("1"), coordinators("aaabc"), (Action.ADD_LEARNER, v(4))),
+        (status("12"), coordinators("abbc"), (Action.ADD_LEARNER, v(4))),
+        (status("123"), coordinators("aabc"), (Action.ADD_LEARNER, v(4))),
+        (status("1234"), coordinators("aabc"), (Action.REMOVE, v(2))),
+        (status("123"), coordinators("aaa"), None),
+        (status("123", "4"), coordinators("abcd"), (Action.REMOVE, v(4))),
+        (status("12"), coordinators("ab"), (Action.REMOVE, v(2))),
+        (status("12", me=2), coordinators("ab"), (Action.REMOVE, v(1))),
+        (status("1234"), coordinators("abcd", dead="2"), (Action.REMOVE, v(2))),
+        (status("1234"), coordinators("abbd"), (Action.REMOVE, v(3))),
+    ],
+)
+def test_next_membership_change(
+    quorum: QuorumStatus, candidates: list[VoterCandidate], change: tuple[Action, Voter] | None
+) -> None:
+    assert next_membership_change(quorum, candidates, 5) == change
+
+
+def test_new_directory_replaces_old_voter() -> None:
+    candidates = [*coordinators("ab"), VoterCandidate(v(3, "new"), "c", True)]
+    assert next_membership_change(status("123"), candidates, 5) == (Action.REMOVE, v(3))
+    assert next_membership_change(status("12"), candidates, 5) == (Action.ADD_LEARNER, v(3, "new"))
+
+
+def test_membership_converges_to_spread_voters() -> None:
+    for nodes in ("a", "ab", "abc", "aab", "aabb", "aabbc", "aaabcd", "aabbccdd"):
+        candidates = coordinators(nodes)
+        membership = Membership((v(1),))
+        for _ in range(40):
+            peers = [PeerStatus(x, 9, 0, True) for x in (*membership.voters, *membership.learners) if x != v(1)]
+            change = next_membership_change(
+                QuorumStatus(v(1), "leader", 2, v(1), membership, 9, 9, peers), candidates, 5
+            )
+            if change is None:
+                break
+            action, voter = change
+            voters = [x for x in membership.voters if x != voter] + [voter] * (action is Action.PROMOTE)
+            learners = [x for x in membership.learners if x != voter] + [voter] * (action is Action.ADD_LEARNER)
+            membership = Membership(tuple(voters), tuple(learners))
+        assert change is None and not membership.learners, nodes
+        assert len(membership.voters) == voters_wanted(len(nodes), 5)
+        homes = {nodes[x.coordinator_id - 1] for x in membership.voters}
+        assert len(homes) == min(len(set(nodes)), len(membership.voters)), nodes
+
+
+# --- Pacing changes ---
+
+
+ME, SECOND, THIRD = (Voter(number, f"directory {number}") for number in (1, 2, 3))
+
+
+def registered(third: str = "its first process") -> ClusterState:
+    """Returns a state with three coordinators on separate nodes."""
+    state = ClusterState()
+    for voter in (ME, SECOND, THIRD):
+        number, incarnation = voter.coordinator_id, third if voter == THIRD else "a process"
+        state.replay(CoordinatorRecord(number, voter.directory_id, incarnation, "host", number, f"node {number}"))
+    return state
+
+
+def single_voter(*learners: Voter, unresponsive: Voter | None = None) -> QuorumStatus:
+    peers = [PeerStatus(learner, 9, UNRESPONSIVE_MS if learner == unresponsive else 0, False) for learner in learners]
+    return QuorumStatus(ME, "leader", 2, ME, Membership((ME,), learners), 9, 9, peers)
+
+
+def test_changes_are_proposed_once_per_interval() -> None:
+    manager, state = VoterManager(), registered()
+    assert manager.poll(single_voter(), state, 1_000) == (Action.ADD_LEARNER, SECOND)
+    assert manager.next_check_ms == 1_000 + VOTER_CHECK_INTERVAL_MS
+    assert manager.poll(single_voter(), state, manager.next_check_ms - 1) is None
+    assert manager.poll(single_voter(SECOND), state, manager.next_check_ms) == (Action.ADD_LEARNER, THIRD)
+
+
+def test_removed_learner_is_readmitted_after_restart() -> None:
+    manager, state = VoterManager(), registered()
+    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (Action.REMOVE, THIRD)
+    assert manager.poll(single_voter(SECOND), state, VOTER_CHECK_INTERVAL_MS) is None
+    again = registered(third="its second process")
+    assert manager.poll(single_voter(SECOND), again, 2 * VOTER_CHECK_INTERVAL_MS) == (Action.ADD_LEARNER, THIRD)
+
+
+def test_removed_learner_is_readmitted_after_delay() -> None:
+    manager, state = VoterManager(), registered()
+    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (Action.REMOVE, THIRD)
+    assert manager.poll(single_voter(SECOND), state, 60_000) == (Action.ADD_LEARNER, THIRD)
