@@ -1,4 +1,4 @@
-"""`python -m tests.scenarios [--rewrite] [FILE ...]`: checks the golden files, or writes down what is printed now."""
+"""`python -m tests.scenarios [--rewrite] [FILE ...]`: checks or updates the Raft scenario files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.scenarios.golden import rewritten
-from tests.scenarios.quorum_world import World
+from tests.scenarios.raft_world import World
 
 HERE = Path(__file__).resolve().parent
 
@@ -20,7 +20,7 @@ def main() -> int:
     parser.add_argument("files", nargs="*", type=Path)
     args = parser.parse_args()
     differing = 0
-    for path in args.files or sorted((HERE / "quorum").glob("*.txt")):
+    for path in args.files or sorted((HERE / "raft").glob("*.txt")):
         before = path.read_text()
         now = rewritten(before, World().run)
         if now != before:

@@ -17,8 +17,7 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
-from tests.simulation.coordinators import mutants as coordinators_mutants
-from tests.simulation.coordinators import simulation as coordinators
+from tests.simulation import coordinators
 from tests.simulation.groups import mutants as groups_mutants
 from tests.simulation.groups import simulation as groups
 from tests.simulation.partitions import mutants as partitions_mutants
@@ -36,7 +35,7 @@ SIMULATIONS: Mapping[str, Any] = {
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
-    "coordinators": coordinators_mutants.MUTANTS,
+    "coordinators": coordinators.MUTANTS,
     "partitions": partitions_mutants.MUTANTS,
     "groups": groups_mutants.MUTANTS,
 }

@@ -1,1 +1,1 @@
-"""Simulated schedules of the metadata quorum."""
+"""A deterministic simulation of Raft under faults."""

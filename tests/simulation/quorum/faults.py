@@ -1,36 +1,37 @@
-"""The faults of the quorum's simulation, each with the proof that it took effect."""
+"""The faults of the Raft simulation. Each comes with evidence that it took effect."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
 
-from rayqueue.raft import messages as ev
+from rayqueue.raft import messages
 from rayqueue.raft.log import RaftLog
 from rayqueue.raft.messages import MEMBERSHIP, Membership, Voter
 from rayqueue.testing.simulation.nemesis import Injected
 from rayqueue.testing.simulation.network import Network, between
 from rayqueue.testing.simulation.scheduler import Scheduler
-from tests.simulation.quorum.checker import Checker
-from tests.simulation.quorum.node import Node
-from tests.simulation.quorum.store import QuorumStore
+from tests.simulation.quorum.node import Checker, DiskState, Node
 
 
-def _changes_members(effect: ev.DiskEffect) -> bool:
-    return isinstance(effect, ev.Append) and any(entry.kind == MEMBERSHIP for entry in effect.entries)
+def _changes_members(effect: messages.DiskEffect) -> bool:
+    return isinstance(effect, messages.Append) and any(entry.kind == MEMBERSHIP for entry in effect.entries)
 
 
-MOMENTS: tuple[tuple[str, Callable[[ev.DiskEffect], bool]], ...] = (
+CRASH_POINTS: tuple[tuple[str, Callable[[messages.DiskEffect], bool]], ...] = (
     ("writes", lambda effect: True),
-    ("votes", lambda effect: isinstance(effect, ev.PersistVote)),
-    ("cuts its log", lambda effect: isinstance(effect, ev.Truncate)),
-    ("keeps a snapshot", lambda effect: isinstance(effect, ev.SaveSnapshot | ev.InstallSnapshot | ev.Compact)),
+    ("votes", lambda effect: isinstance(effect, messages.PersistVote)),
+    ("truncates its log", lambda effect: isinstance(effect, messages.Truncate)),
+    (
+        "stores a snapshot",
+        lambda effect: isinstance(effect, messages.SaveSnapshot | messages.InstallSnapshot | messages.Compact),
+    ),
     ("writes a membership", _changes_members),
 )
 
 
 class Faults:
-    """What the nemesis may do. Each method draws its victim, harms it, and says how to heal; None: not possible now."""
+    """Each fault chooses a victim, injects itself, and returns how to heal. It returns `None` if it is not possible."""
 
     def __init__(
         self,
@@ -39,13 +40,12 @@ class Faults:
         nodes: dict[int, Node],
         network: Network,
         checker: Checker,
-        stores: dict[Voter, QuorumStore],
+        stores: dict[Voter, DiskState],
     ) -> None:
         self._scheduler, self._random, self._nodes, self._network = scheduler, random, nodes, network
         self._checker, self._stores = checker, stores
 
     def all(self) -> dict[str, Callable[[], Injected | None]]:
-        """By name."""
         return {
             "kill": self.kill,
             "power loss": self.power_loss,
@@ -64,14 +64,12 @@ class Faults:
         }
 
     def _victim(self) -> Node | None:
-        """Leaders first: every other time the active one, if there is one."""
+        """Chooses a running node, and prefers the leader."""
         up = [node for node in self._nodes.values() if node.up]
         actives = [node for node in up if node.active]
         if actives and self._random.random() < 0.5:
             return self._random.choice(actives)
         return self._random.choice(up) if up else None
-
-    # --- processes ----------------------------------------------------------------------------------------------------
 
     def _kill(self, power_loss: bool) -> Injected | None:
         node = self._victim()
@@ -79,36 +77,33 @@ class Faults:
             return None
         me, lost = node.me, node.disk.lost
         node.kill(power_loss)
-        proof = f"process ended, {node.disk.lost - lost} writes lost" if power_loss else "process ended"
-        return Injected(f"kill {me}", lambda: restart(node), lambda: proof)
+        evidence = f"process ended, {node.disk.lost - lost} writes lost" if power_loss else "process ended"
+        return Injected(f"kill {me}", lambda: restart(node), lambda: evidence)
 
     def kill(self) -> Injected | None:
-        """SIGKILL."""
         return self._kill(power_loss=False)
 
     def power_loss(self) -> Injected | None:
-        """The machine loses power."""
         return self._kill(power_loss=True)
 
     def kill_at_write(self) -> Injected | None:
-        """The process dies between a write and what it would do next: the worst moment there is."""
+        """Kills a process between a write and its next action."""
         node = self._victim()
-        if node is None or node.doomed is not None:
+        if node is None or node.crash_at is not None:
             return None
-        kind, when = self._random.choice(MOMENTS)
+        kind, when = self._random.choice(CRASH_POINTS)
         process = node.process
-        node.doomed = when
+        node.crash_at = when
 
         def heal() -> None:
-            node.doomed = None
+            node.crash_at = None
             restart(node)
 
         return Injected(
-            f"kill {node.me} when it {kind}", heal, lambda: "" if node.doomed or process.alive else "process ended"
+            f"kill {node.me} when it {kind}", heal, lambda: "" if node.crash_at or process.alive else "process ended"
         )
 
     def kill_all(self) -> Injected | None:
-        """All processes at once."""
         victims = [node for node in self._nodes.values() if node.process.alive]
         if not victims or self._random.random() < 0.7:
             return None
@@ -123,7 +118,6 @@ class Faults:
         return Injected("kill all", heal, lambda: f"{len(victims)} processes ended")
 
     def pause(self) -> Injected | None:
-        """SIGSTOP."""
         node = self._victim()
         if node is None:
             return None
@@ -135,20 +129,17 @@ class Faults:
 
         return Injected(f"pause {node.me}", heal, lambda: process.waited and f"{process.waited} events waited" or "")
 
-    # --- the network --------------------------------------------------------------------------------------------------
-
     def _cut(self, text: str, links: list[tuple[int, int]]) -> Injected:
         before = self._network.cut_off
         heal = self._network.cut(links)
 
-        def proof() -> str:
+        def evidence() -> str:
             count = self._network.cut_off - before
-            return f"{count} messages cut off" if count else ""
+            return f"{count} messages dropped" if count else ""
 
-        return Injected(text, heal, proof)
+        return Injected(text, heal, evidence)
 
     def isolate(self) -> Injected | None:
-        """One node hears nobody and is heard by nobody."""
         node = self._victim()
         if node is None:
             return None
@@ -156,24 +147,23 @@ class Faults:
         return self._cut(f"isolate {node.me}", between([node.coordinator_id], others))
 
     def one_way(self) -> Injected | None:
-        """One node is not heard, or does not hear."""
+        """Drops all messages either from or to one node."""
         node = self._victim()
         if node is None:
             return None
         others = [b for b in self._nodes if b != node.coordinator_id]
         if self._random.random() < 0.5:
-            return self._cut(f"{node.me} is not heard", [(node.coordinator_id, b) for b in others])
-        return self._cut(f"{node.me} does not hear", [(b, node.coordinator_id) for b in others])
+            return self._cut(f"{node.me} cannot send", [(node.coordinator_id, b) for b in others])
+        return self._cut(f"{node.me} cannot receive", [(b, node.coordinator_id) for b in others])
 
     def split(self) -> Injected | None:
-        """Two groups."""
         ids = list(self._nodes)
         self._random.shuffle(ids)
         size = self._random.randint(1, len(ids) - 1)
         return self._cut(f"split off {sorted(ids[:size])}", between(ids[:size], ids[size:]))
 
     def bad_network(self) -> Injected | None:
-        """Messages get lost, and come twice."""
+        """Drops and duplicates messages."""
         network = self._network
         if network.loss:
             return None
@@ -183,14 +173,13 @@ class Faults:
         def heal() -> None:
             network.loss = network.duplication = 0.0
 
-        def proof() -> str:
+        def evidence() -> str:
             count = network.lost + network.duplicated - before
-            return f"{count} messages lost or doubled" if count else ""
+            return f"{count} messages lost or duplicated" if count else ""
 
-        return Injected(f"lose {network.loss:.0%}", heal, proof)
+        return Injected(f"lose {network.loss:.0%}", heal, evidence)
 
     def slow_network(self) -> Injected | None:
-        """All that one node says takes long."""
         node = self._victim()
         if node is None:
             return None
@@ -203,10 +192,7 @@ class Faults:
             lambda: f"{self._network.sent - before} messages sent meanwhile" if self._network.sent > before else "",
         )
 
-    # --- disks and clocks ---------------------------------------------------------------------------------------------
-
     def slow_disk(self) -> Injected | None:
-        """Syncs take long."""
         node = self._victim()
         if node is None:
             return None
@@ -216,13 +202,13 @@ class Faults:
         def heal() -> None:
             disk.extra_us = 0
 
-        def proof() -> str:
+        def evidence() -> str:
             return f"{disk.slow_syncs - before} slow syncs" if disk.slow_syncs > before else ""
 
-        return Injected(f"slow disk of {node.me}", heal, proof)
+        return Injected(f"slow disk of {node.me}", heal, evidence)
 
     def failing_disk(self) -> Injected | None:
-        """The next sync fails, and with it the node."""
+        """Fails the next fsync of a node."""
         node = self._victim()
         if node is None:
             return None
@@ -236,27 +222,27 @@ class Faults:
         return Injected(f"failing disk of {node.me}", heal, lambda: node.failures > before)
 
     def lost_disk(self) -> Injected | None:
-        """The directory is gone for good; only while a majority is left of every membership that may be in force."""
+        """Deletes a directory, provided that every membership that may be in effect keeps a majority."""
         node = self._victim()
         if node is None or not self._may_lose(node.me):
             return None
         old = node.me
         node.lose_disk()
-        proof = f"directory {old} is gone, now {node.me}"
-        return Injected(f"lose the disk of {old}", lambda: restart(node), lambda: proof)
+        evidence = f"directory {old} was lost, now {node.me}"
+        return Injected(f"lose the disk of {old}", lambda: restart(node), lambda: evidence)
 
     def _may_lose(self, victim: Voter) -> bool:
-        memberships: list[Membership] = [node.machine.log.membership for node in self._nodes.values()]
+        memberships: list[Membership] = [node.raft.log.membership for node in self._nodes.values()]
         for store in self._stores.values():
             memberships.append(disk_membership(store))
         for membership in memberships:
-            left = [voter for voter in membership.voters if voter in self._stores and voter != victim]
-            if membership.voters and len(left) < membership.majority:
+            remaining = [voter for voter in membership.voters if voter in self._stores and voter != victim]
+            if membership.voters and len(remaining) < membership.majority:
                 return False
         return True
 
     def clock(self) -> Injected | None:
-        """A boot clock runs much too fast or slow. (The quorum reads no wall clock.)"""
+        """Makes a monotonic clock run much too fast or too slowly."""
         node = self._random.choice(list(self._nodes.values()))
         clock, rate = node.clock, node.clock.rate
         if abs(rate - 1) > 0.1:
@@ -264,19 +250,17 @@ class Faults:
         clock.run_at(self._random.choice((0.3, 0.7, 1.4, 3.0)))
         begin_us, begin_ms = self._scheduler.now_us, clock.now_ms()
 
-        def proof() -> str:
+        def evidence() -> str:
             off = clock.now_ms() - begin_ms - (self._scheduler.now_us - begin_us) // 1000
             return f"{off} ms off" if off else ""
 
-        return Injected(f"clock of {node.me} at {clock.rate:.1f}", lambda: clock.run_at(rate), proof)
+        return Injected(f"clock of {node.me} at {clock.rate:.1f}", lambda: clock.run_at(rate), evidence)
 
 
-def disk_membership(store: QuorumStore) -> Membership:
-    """The newest membership on a disk."""
+def disk_membership(store: DiskState) -> Membership:
     return RaftLog(store.recovered()).membership
 
 
 def restart(node: Node) -> None:
-    """Starts the process again, if nobody else has."""
     if not node.process.alive:
         node.start()

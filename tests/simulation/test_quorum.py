@@ -1,4 +1,4 @@
-"""Simulated schedules of the metadata quorum: a few hundred here, thousands by `make soak`; and planted bugs."""
+"""Runs the Raft simulation, with and without planted bugs. `make soak` runs thousands of schedules."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.simulation.quorum.simulation import FAULTS, OPERATIONS, Simulation
 ROOT = Path(__file__).resolve().parent.parent.parent
 BATCHES = 8
 SEEDS = 25
-# Schedules that must be enough to find a planted bug; most are found by the first dozen.
+# The number of schedules that must find a planted bug. Most bugs are found within the first dozen.
 SEEDS_FOR_A_MUTANT = 150
 
 
@@ -35,7 +35,7 @@ def test_schedules(batch: int) -> None:
 
 
 @pytest.mark.slow
-def test_schedules_reach_everything() -> None:
+def test_schedules_cover_all_effects_and_faults() -> None:
     seen: Counter[type] = Counter()
     faults: Counter[str] = Counter()
     for seed in range(40):
@@ -60,18 +60,17 @@ def test_planted_bugs_are_caught(mutant: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", RARE)
-def test_planted_bugs_that_seldom_show_are_caught(mutant: str) -> None:
+def test_rare_planted_bugs_are_caught(mutant: str) -> None:
     assert is_caught(mutant, 1_000)
 
 
-def test_a_seed_is_one_schedule() -> None:
+def test_schedule_is_deterministic() -> None:
     first, second, other = (Simulation(seed, trace=True).run() for seed in (7, 7, 8))
     assert first == second and len(first.trace) > 1_000
     assert first.trace != other.trace
 
 
-def test_a_seed_is_one_schedule_in_any_process() -> None:
-    """Sets and hashes must not decide anything."""
+def test_schedule_is_independent_of_hash_seed() -> None:
     printed = set()
     for hash_seed in ("1", "2"):
         environment = dict(os.environ, PYTHONHASHSEED=hash_seed, PYTHONPATH=str(ROOT))
@@ -81,7 +80,7 @@ def test_a_seed_is_one_schedule_in_any_process() -> None:
     assert len(printed) == 1 and len(printed.pop()) > 100_000
 
 
-def test_a_failure_says_how_to_have_it_again() -> None:
+def test_failure_report_includes_reproduction_command() -> None:
     with planted(MUTANTS, "ack-before-fsync"):
         text = Simulation(3).run().describe()
     assert "FAILED at commit" in text and "acknowledges" in text

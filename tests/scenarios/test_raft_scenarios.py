@@ -1,4 +1,4 @@
-"""The quorum's golden scenarios say what they said. To change one: `python -m tests.scenarios --rewrite`."""
+"""Checks the Raft scenario files. To update them, run `python -m tests.scenarios --rewrite`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.scenarios.golden import rewritten
-from tests.scenarios.quorum_world import World
+from tests.scenarios.raft_world import World
 
-FILES = sorted((Path(__file__).resolve().parent / "quorum").glob("*.txt"))
+FILES = sorted((Path(__file__).resolve().parent / "raft").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
@@ -18,15 +18,15 @@ def test_scenario(path: Path) -> None:
     assert rewritten(text, World().run) == text
 
 
-def test_there_are_scenarios_and_they_have_no_errors() -> None:
+def test_scenarios_contain_no_errors() -> None:
     assert len(FILES) >= 8
     assert [path.name for path in FILES if "error:" in path.read_text()] == []
 
 
-def test_rewriting_shows_what_changed() -> None:
+def test_rewrite_replaces_old_output() -> None:
     assert rewritten("# Prose.\n> voters 1\nold output\n\n> show\n", World().run).startswith(
-        "# Prose.\n> voters 1\n1 becomes candidate in epoch 2\n1 stores epoch 2, vote for 1\n\n> show\n1:"
+        "# Prose.\n> voters 1\n1 becomes candidate in epoch 2\n1 stores epoch 2, vote 1\n\n> show\n1:"
     )
-    with pytest.raises(ValueError, match="neither"):
+    with pytest.raises(ValueError):
         rewritten("output of nothing\n", World().run)
     assert World().run("1 sings")[0].startswith("error:")

@@ -1,17 +1,19 @@
-"""The world of the quorum's scenarios: nothing happens by itself; commands say what does.
+"""Executes the commands of the Raft scenario files. Nothing happens unless a command causes it.
 
-voters 1 2 3 | blank 4                     a cluster formatted with these voters; a node with an empty directory
-deliver [quietly]                          messages and writes in the order they were made, until all is quiet
-wait MS [quietly]                          time passes for all, in beats; each time what comes of it is delivered
-timeout of 1                               1's clock shows its deadline; nothing is delivered
-cut 1 from 2 3 | cut 1 to 2 | heal         links: both ways, one way, all whole again
-stall the disk of 2 | free the disk of 2   writes of 2 do not become durable; they do
-hang up on 1                               the others' connections to 1 break
-crash 2 | restart 2 | lose the disk of 2   what was not durable is lost; a new process; and a new directory
-1 proposes x y | 1 reads                   requests to a node; they are numbered
-1 adds 4 | 1 promotes 4 | 1 removes 2      changes of the membership
-1 hands over to 2
-show                                       every node's role, epoch and log; | stands after what is committed
+voters 1 2 3                        Starts a cluster with these voters.
+blank 4                             Starts a node with an empty directory.
+deliver [quietly]                   Delivers messages and completes writes in order, until none are left.
+wait MS [quietly]                   Advances all clocks, and delivers after each deadline.
+timeout of 1                        Advances the clock of node 1 to its deadline, without delivering.
+cut 1 from 2 3 | cut 1 to 2 | heal  Drops messages in both directions, in one direction, or no longer.
+stall | free | lose the disk of 2   Holds back writes, completes them, or restarts with a new directory.
+disconnect 1                        Closes the other nodes' connections to node 1.
+crash 2 | restart 2                 Stops a node and drops its pending writes, or starts it again.
+1 proposes x y | 1 reads            Sends requests to node 1. They are numbered consecutively.
+1 adds | promotes | removes 4       Requests a membership change.
+show                                Prints each node's role, epoch and log. `|` follows the committed entries.
+
+A node's name gets a prime (3') for each directory that it has lost.
 """
 
 from __future__ import annotations
@@ -23,33 +25,32 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from rayqueue.raft import messages as ev
+from rayqueue.raft import messages
 from rayqueue.raft.messages import Entry, Membership, Voter, first_entries
 from rayqueue.raft.raft import RaftConfig, RaftNode
-from tests.scenarios import quorum_words as words
-from tests.simulation.quorum.store import QuorumStore
+from tests.simulation.quorum import formatting
+from tests.simulation.quorum.node import DiskState
 
 CONFIG = RaftConfig(snapshot_after_entries=10, kept_entries=2, snapshot_chunk_bytes=16, append_entries_max=8)
-_DISK = (ev.PersistVote, ev.Append, ev.Truncate, ev.SaveSnapshot, ev.InstallSnapshot, ev.Compact)
-_ACTIONS = {"adds": ev.Action.ADD_LEARNER, "promotes": ev.Action.PROMOTE, "removes": ev.Action.REMOVE}
+
+
+_ACTIONS = {"adds": messages.Action.ADD_LEARNER, "promotes": messages.Action.PROMOTE, "removes": messages.Action.REMOVE}
 
 
 class Node:
-    """A node: its machine while it runs, its disk always."""
+    """A node with its disk. `raft` is `None` while it is down, and its clock leads by `ahead_ms`."""
 
     def __init__(self, me: Voter, log: list[Entry]) -> None:
         self.me = me
-        self.store = QuorumStore(log)
-        self.machine: RaftNode | None = None
+        self.store = DiskState(log)
+        self.raft: RaftNode | None = None
         self.writes: deque[Any] = deque()
         self.stalled = False
         self.state: list[str] = []
-        self.ahead_ms = 0  # its boot clock, before the others'
+        self.ahead_ms = 0
 
 
 class World:
-    """Runs commands."""
-
     def __init__(self) -> None:
         self._nodes: dict[int, Node] = {}
         self._cuts: set[tuple[int, int]] = set()
@@ -59,7 +60,7 @@ class World:
         self._out: list[str] = []
 
     def run(self, command: str) -> list[str]:
-        """What a command prints."""
+        """Executes a command and returns its output."""
         self._out = []
         try:
             self._command(command.split())
@@ -80,10 +81,10 @@ class World:
             case ["wait", ms, *how]:
                 self._wait(int(ms), how == ["quietly"])
             case ["timeout", "of", i]:
-                machine = self._running(int(i))
-                ahead = (machine.next_deadline_ms() or 0) - self._clock(int(i))
+                raft = self._running(int(i))
+                ahead = (raft.next_deadline_ms() or 0) - self._clock(int(i))
                 self._nodes[int(i)].ahead_ms += max(0, ahead)
-                self._step(int(i), ev.Tick())
+                self._step(int(i), messages.Tick())
             case ["cut", i, "from", *others]:
                 self._cuts |= {(int(a), int(b)) for o in others for a, b in ((i, o), (o, i))}
             case ["cut", i, "to", *others]:
@@ -94,18 +95,16 @@ class World:
                 self._show()
             case [*verb, "the", "disk", "of", i]:
                 self._disk(" ".join(verb), int(i))
-            case ["hang", "up", "on", i]:
+            case ["disconnect", i]:
                 for other, node in self._nodes.items():
-                    if other != int(i) and node.machine is not None:
-                        self._step(other, ev.PeerLost(self._nodes[int(i)].me))
+                    if other != int(i) and node.raft is not None:
+                        self._step(other, messages.PeerLost(self._nodes[int(i)].me))
             case ["crash", i]:
                 self._crash(int(i))
             case ["restart", i]:
                 self._start(int(i))
             case [i, *request]:
                 self._request(int(i), request)
-
-    # --- nodes --------------------------------------------------------------------------------------------------------
 
     def _new(self, i: int, directory: str, log: list[Entry]) -> None:
         self._nodes[i] = Node(Voter(i, directory), log)
@@ -114,11 +113,11 @@ class World:
     def _start(self, i: int) -> None:
         node = self._nodes[i]
         node.state, node.stalled = [], False
-        node.machine = RaftNode(node.me, node.store.recovered(), CONFIG, Random(i), self._clock(i))
-        self._step(i, ev.Tick())
+        node.raft = RaftNode(node.me, node.store.recovered(), CONFIG, Random(i), self._clock(i))
+        self._step(i, messages.Tick())
 
     def _crash(self, i: int) -> None:
-        self._nodes[i].machine = None
+        self._nodes[i].raft = None
         self._nodes[i].writes.clear()
 
     def _disk(self, verb: str, i: int) -> None:
@@ -136,53 +135,51 @@ class World:
                 raise ValueError(verb)
 
     def _running(self, i: int) -> RaftNode:
-        machine = self._nodes[i].machine
-        if machine is None:
-            raise ValueError(f"{i} does not run")
-        return machine
+        raft = self._nodes[i].raft
+        if raft is None:
+            raise ValueError(f"{i} is not running")
+        return raft
 
     def _request(self, i: int, request: list[str]) -> None:
         match request:
             case ["proposes", *values]:
                 for value in values:
-                    self._step(i, ev.Propose(next(self._requests), value.encode()))
+                    self._step(i, messages.Propose(next(self._requests), value.encode()))
             case ["reads"]:
-                self._step(i, ev.Read(next(self._requests)))
+                self._step(i, messages.Read(next(self._requests)))
             case [action, other] if action in _ACTIONS:
-                self._step(i, ev.ChangeMembership(next(self._requests), _ACTIONS[action], self._voter(other)))
+                self._step(i, messages.ChangeMembership(next(self._requests), _ACTIONS[action], self._voter(other)))
             case _:
                 raise ValueError(" ".join(request))
 
     def _voter(self, name: str) -> Voter:
         return Voter(int(name.rstrip("'")), name.lstrip("0123456789"))
 
-    # --- events -------------------------------------------------------------------------------------------------------
-
     def _clock(self, i: int) -> int:
         return self._now_ms + self._nodes[i].ahead_ms
 
-    def _step(self, i: int, event: ev.Event) -> None:
-        node, machine = self._nodes[i], self._running(i)
-        role = machine.role
-        effects = machine.step(event, self._clock(i))
-        machine.validate()
-        if machine.role is not role:
-            self._say(i, f"becomes {machine.role.name} in epoch {machine.epoch}")
+    def _step(self, i: int, event: messages.Event) -> None:
+        node, raft = self._nodes[i], self._running(i)
+        role = raft.role
+        effects = raft.step(event, self._clock(i))
+        raft.validate()
+        if raft.role is not role:
+            self._print(i, f"becomes {raft.role.name} in epoch {raft.epoch}")
         wrote = False
         for effect in effects:
-            if isinstance(effect, ev.Send):
+            if isinstance(effect, messages.Send):
                 self._queue.append(partial(self._receive, effect.message))
                 continue
-            self._say(i, words.effect(effect))
-            if isinstance(effect, _DISK):
+            self._print(i, formatting.effect(effect))
+            if isinstance(effect, messages.DiskEffect):
                 node.writes.append(effect)
                 wrote = True
-            elif isinstance(effect, ev.Apply):
+            elif isinstance(effect, messages.Apply):
                 node.state += [e.payload.decode() for e in effect.entries if not e.kind]
-            elif isinstance(effect, ev.Restore):
+            elif isinstance(effect, messages.Restore):
                 node.state = effect.snapshot.data.decode().split()
-            elif isinstance(effect, ev.TakeSnapshot):
-                taken = ev.SnapshotTaken(effect.index, " ".join(node.state).encode())
+            elif isinstance(effect, messages.TakeSnapshot):
+                taken = messages.SnapshotTaken(effect.index, " ".join(node.state).encode())
                 self._queue.append(partial(self._step, i, taken))
         if wrote:
             self._queue.append(lambda: self._sync(i))
@@ -190,19 +187,19 @@ class World:
     def _receive(self, message: Any) -> None:
         source, target = message.sender.coordinator_id, message.to.coordinator_id
         cut = (source, target) in self._cuts
-        down = self._nodes[target].machine is None
-        self._out.append(words.message(message) + (" (cut off)" if cut else " (nobody there)" if down else ""))
+        down = self._nodes[target].raft is None
+        self._out.append(formatting.message(message) + (" (dropped)" if cut else " (node is down)" if down else ""))
         if not cut and not down:
             self._step(target, message)
 
     def _sync(self, i: int) -> None:
         node = self._nodes[i]
-        if node.machine is None or node.stalled or not node.writes:
+        if node.raft is None or node.stalled or not node.writes:
             return
         number = node.writes[-1].write
         while node.writes:
             node.store.apply(node.writes.popleft())
-        self._step(i, ev.Persisted(number))
+        self._step(i, messages.Persisted(number))
 
     def _deliver(self, quiet: bool = False) -> None:
         out = len(self._out)
@@ -219,30 +216,28 @@ class World:
             self._now_ms = min([until, *(max(d, self._now_ms + 1) for d in self._deadlines().values())])
             for i, deadline in self._deadlines().items():
                 if deadline <= self._now_ms:
-                    self._step(i, ev.Tick())
+                    self._step(i, messages.Tick())
             self._deliver()
         if quiet:
             del self._out[out:]
 
     def _deadlines(self) -> dict[int, int]:
-        found = {i: m.next_deadline_ms() for i, b in self._nodes.items() if (m := b.machine)}
+        found = {i: m.next_deadline_ms() for i, b in self._nodes.items() if (m := b.raft)}
         return {i: at - self._nodes[i].ahead_ms for i, at in found.items() if at is not None}
 
-    # --- words --------------------------------------------------------------------------------------------------------
-
-    def _say(self, i: int, text: str) -> None:
-        self._out.append(f"{words.who(self._nodes[i].me)} {text}")
+    def _print(self, i: int, text: str) -> None:
+        self._out.append(f"{formatting.voter(self._nodes[i].me)} {text}")
 
     def _show(self) -> None:
         for node in self._nodes.values():
-            machine = node.machine
-            if machine is None:
-                self._out.append(f"{words.who(node.me)}: down")
+            raft = node.raft
+            if raft is None:
+                self._out.append(f"{formatting.voter(node.me)}: down")
                 continue
-            log = machine.log
-            before = [words.entry(e) for e in log.entries if e.index <= machine.commit]
-            after = [words.entry(e) for e in log.entries if e.index > machine.commit]
+            log = raft.log
+            before = [formatting.entry(e) for e in log.entries if e.index <= raft.commit]
+            after = [formatting.entry(e) for e in log.entries if e.index > raft.commit]
             base = [f"...{log.base_index}@{log.base_epoch}"] if log.base_index else []
-            role = f"{'active ' if machine.is_active else ''}{machine.role.name}"
+            role = f"{'active ' if raft.is_active else ''}{raft.role.name}"
             text = ", ".join(base + before) + " |" + (" " + ", ".join(after) if after else "")
-            self._out.append(f"{words.who(node.me)}: {role}, epoch {machine.epoch}: {text}")
+            self._out.append(f"{formatting.voter(node.me)}: {role}, epoch {raft.epoch}: {text}")

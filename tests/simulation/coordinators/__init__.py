@@ -1,1 +1,0 @@
-"""Whole coordinators (`coordination.node`) on the nodes, and under the faults, of the quorum's simulation."""
