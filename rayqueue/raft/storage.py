@@ -126,7 +126,8 @@ class RaftStorage:
         self._saved_membership = Membership()
         try:
             self.state = read_state(files, directory, must_exist)
-            files.make_directory(self._directory)
+            if files.make_directory(self._directory):
+                files.sync_directory(str(directory.parent))
             if self.empty:
                 self.state.entries = list(first_entries)
             # Rewriting removes a torn tail. It also makes durable what the previous process wrote but did not sync.

@@ -45,8 +45,6 @@ from tests.simulation.result import Result, problem_of
 from tests.unit.coordination.harness import FakeSchemas
 
 BROKER, ACTOR = "the broker", "the replica actor"
-
-
 BROKER_CONFIG = BrokerConfig.parse(None)
 
 
@@ -104,8 +102,6 @@ class Coordinator(Node):
 
 
 RETRY_US = 150_000
-
-
 THINK_US = 400_000
 
 
@@ -208,23 +204,11 @@ class Clients:
 
 
 CLIENTS = 6
-
-
 OPERATIONS = 200
-
-
 FAULTS = 8
-
-
 PHASE_US_MAX = 120_000_000
-
-
 LATE_US = 5_000_000
-
-
 CONFIG = RaftConfig(uncommitted_entries_max=8, reads_max=4, snapshot_after_entries=30, kept_entries=6)
-
-
 BOOTSTRAP_REQUESTS = (
     FormatCluster("cluster"),
     RegisterBroker(0, "directory", BROKER, "host", 1, "node", 1),

@@ -237,8 +237,6 @@ class Checker:
 
 
 Response = messages.Committed | messages.Dropped | messages.ReadReady
-
-
 TICK = messages.Tick()
 
 

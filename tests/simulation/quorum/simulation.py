@@ -26,11 +26,7 @@ from tests.simulation.quorum.node import Checker, DiskState, Node, Response
 from tests.simulation.result import Result, problem_of
 
 TIMEOUT_US = 1_500_000
-
-
 RETRY_US = 60_000
-
-
 VOTERS_MAX = 5
 
 
@@ -202,14 +198,8 @@ class Administrator:
 
 
 OPERATIONS = 200
-
-
 FAULTS = 5
-
-
 SAFETY_US_MAX = 120_000_000
-
-
 LIVENESS_US_MAX = 20_000_000
 
 

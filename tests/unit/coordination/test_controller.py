@@ -368,8 +368,8 @@ def test_idle_actor_that_reconnects_in_time_is_not_fenced() -> None:
     first, second, third = cluster.partition.replicas
     cluster.fail_over({cluster.incarnation(first): 10_000, "another": 10_000})
     cluster.advance(TIMEOUTS.failover_ms - 1)
-    for item in (first, second, third):
-        cluster.step(SessionOpened(cluster.incarnation(item)))
+    for replica in (first, second, third):
+        cluster.step(SessionOpened(cluster.incarnation(replica)))
     cluster.advance(10 * TIMEOUTS.actor_ms)
     assert cluster.leadership == before
 
@@ -411,8 +411,8 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
             case 0:
                 harness.broker(rng.randrange(3), generation=number)
             case 1 | 2:
-                item = spec(f"t{number}", rng.randint(1, 3), rng.randint(1, 3), {"retention.ms": "77"})
-                change_topics(harness, create(item))
+                topic_spec = spec(f"t{number}", rng.randint(1, 3), rng.randint(1, 3), {"retention.ms": "77"})
+                change_topics(harness, create(topic_spec))
             case 3:
                 harness.call(RegisterGroupActor(rng.randrange(3), f"g{number}", "h", 1))
                 harness.call(AllocateProducerIds(0))

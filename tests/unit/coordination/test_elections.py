@@ -51,7 +51,9 @@ def test_pool_growth_moves_leaders_off_unregistered_actors(factor: int) -> None:
     moving = next(p for p in cluster.state.topics["t"].partitions if (p.leader, p.slot) == (0, 1)).partition
     cluster.broker(0, pool=1, generation=1)
     for p in list(cluster.state.topics["t"].partitions) if factor > 1 else []:
-        members = [(item, f"a{item}/{cluster.state.slot_of(p, item)}.{int(item == 0)}") for item in p.replicas]
+        members = [
+            (replica, f"a{replica}/{cluster.state.slot_of(p, replica)}.{int(replica == 0)}") for replica in p.replicas
+        ]
         slot = cluster.state.slot_of(p, p.leader)
         assert slot is not None
         proposal = AlterPartition(p.topic_id, p.partition, p.leader_epoch, p.partition_epoch, members)
@@ -198,8 +200,8 @@ def test_fencing_and_its_elections_are_atomic() -> None:
     cluster.disconnect(cluster.incarnation(first))
     cluster.now_ms += TIMEOUTS.reconnect_ms
     fail_over_after_first_entry(cluster, Tick())
-    for item in others:
-        cluster.step(SessionOpened(item))
+    for incarnation in others:
+        cluster.step(SessionOpened(incarnation))
     cluster.advance(10 * TIMEOUTS.actor_ms)
     assert cluster.leadership == (second, sorted([second, third]), [], 1)
 
@@ -418,8 +420,6 @@ def test_new_partitions_avoid_fenced_actors(factor: int) -> None:
 
 
 UNCLEAN = {"unclean.leader.election.enable": "true", "min.insync.replicas": "1"}
-
-
 REBALANCE_INTERVAL_MS = 300_000
 
 
@@ -438,8 +438,8 @@ def test_controlled_shutdown_waits_for_new_leaders() -> None:
     call = shut_down(cluster, first)
     assert cluster.leadership == (second, sorted([second, third]), [], 1)
     assert call in cluster.pending
-    for item in (first, third):
-        cluster.step(Applied(cluster.incarnation(item), len(cluster.log)))
+    for replica in (first, third):
+        cluster.step(Applied(cluster.incarnation(replica), len(cluster.log)))
     assert call in cluster.pending
     cluster.step(Applied(cluster.incarnation(second), len(cluster.log)))
     assert cluster.responses[call].remaining == 0
@@ -533,8 +533,8 @@ def test_replaced_broker_cannot_request_controlled_shutdown() -> None:
 def fence_all(cluster: Cluster) -> list[int]:
     """Fences all replicas, the leader last, so that the ELR is empty."""
     first, second, third = cluster.partition.replicas
-    for item in (third, second, first):
-        cluster.fence(item)
+    for replica in (third, second, first):
+        cluster.fence(replica)
     assert cluster.leadership == (first, [first], [], 0)
     return [first, second, third]
 
@@ -586,8 +586,8 @@ def test_automatic_unclean_election_waits_and_is_logged() -> None:
 def test_unclean_election_clears_elr() -> None:
     cluster = Cluster(**{"unclean.leader.election.enable": "true"})
     first, second, third = cluster.partition.replicas
-    for item in (third, second, first):
-        cluster.fence(item)
+    for replica in (third, second, first):
+        cluster.fence(replica)
     assert cluster.leadership == (first, [first], [second], 0)
     cluster.restart_actor(third)
     cluster.advance(UNCLEAN_GRACE_MS)
@@ -619,9 +619,9 @@ def test_controller_failover_causes_no_unclean_election() -> None:
     cluster = Cluster(**UNCLEAN)
     before = cluster.partition.leader
     cluster.fail_over()
-    for item in range(3):
+    for replica in range(3):
         cluster.advance(TIMEOUTS.actor_ms // 4)
-        cluster.step(SessionOpened(cluster.incarnation(item)))
+        cluster.step(SessionOpened(cluster.incarnation(replica)))
     cluster.advance(10 * UNCLEAN_GRACE_MS)
     assert cluster.partition.leader == before and cluster.partition.unclean_epoch == -1
 
@@ -644,7 +644,7 @@ class BalancedCluster(Harness):
     def catch_up(self, broker_id: int) -> None:
         for _, p in list(self.state.partitions()):
             actors = self.state.replica_actors
-            members = [(item, actors[item, 0].incarnation) for item in sorted({*p.isr, broker_id})]
+            members = [(replica, actors[replica, 0].incarnation) for replica in sorted({*p.isr, broker_id})]
             proposal = AlterPartition(p.topic_id, p.partition, p.leader_epoch, p.partition_epoch, members)
             request = AlterPartitionsRequest(p.leader, 0, actors[p.leader, 0].incarnation, [proposal])
             assert self.call(request).errors == [OK]

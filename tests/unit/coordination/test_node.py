@@ -1,4 +1,4 @@
-"""The coordinator node: unsupported records, and the membership of the quorum."""
+"""The coordinator node: unsupported records, backpressure, reads, and the membership of the quorum."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.coordination.brokers import SessionTimeouts
 from rayqueue.coordination.controller import Call, FormatCluster, Tick
 from rayqueue.coordination.metadata import (
     SNAPSHOT_VERSION,
@@ -31,10 +32,11 @@ from rayqueue.coordination.node import (
 from rayqueue.coordination.placement import UNRESPONSIVE_MS, voters_wanted
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import (
+    BrokerNotAvailable,
     NotController,
     UnsupportedVersion,
 )
-from rayqueue.protocol.controller import MetadataRequest
+from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
 from rayqueue.raft import messages as raft
 from rayqueue.raft.messages import Action, Membership, Voter
 from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode
@@ -51,16 +53,16 @@ UNSUPPORTED_ENTRIES = [
 ]
 
 
-def start_node(state: raft.PersistentState) -> CoordinatorNode:
+def start_node(state: raft.PersistentState, **limits: int) -> CoordinatorNode:
     context = ControllerContext(BrokerConfig.parse(None), FakeSchemas(), lambda: bytes(16))
-    return CoordinatorNode(RaftNode(v(1), state, RaftConfig(), Random(0), 0), context, ("host", 1))
+    return CoordinatorNode(RaftNode(v(1), state, RaftConfig(**limits), Random(0), 0), context, ("host", 1))
 
 
-def run(node: CoordinatorNode, event: Event) -> list[Effect]:
-    """Steps the node, completes its writes, and returns all effects."""
-    effects = list(node.step(event, 0, 0))
+def run(node: CoordinatorNode, *events: Event, now_ms: int = 0) -> list[Effect]:
+    """Steps the node through the events, then completes its writes, and returns all effects."""
+    effects = [effect for event in events for effect in node.step(event, now_ms, 0)]
     while node.problem is None and node.raft.writes.completed < node.raft.writes.issued:
-        effects += node.step(raft.Persisted(node.raft.writes.issued), 0, 0)
+        effects += node.step(raft.Persisted(node.raft.writes.issued), now_ms, 0)
     node.validate()
     return effects
 
@@ -103,6 +105,76 @@ def test_active_coordinator_steps_down_at_unsupported_record() -> None:
     assert [type(effect) for effect in effects] == [raft.StepDown, Respond, Halted]
     assert effects[1].response.retriable
     assert_halted(node, effects)
+
+
+# --- Backpressure and reads ---
+
+REGISTER_BROKER = RegisterBroker(0, "directory", "process", "host", 1, "node", 1)
+
+
+def active_node(**limits: int) -> CoordinatorNode:
+    node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1),)))), **limits)
+    run(node, Tick())
+    run(node, Call(0, FormatCluster("c1")))
+    return node
+
+
+def responses(effects: list[Effect]) -> dict[int, object]:
+    return {effect.call: effect.response for effect in effects if isinstance(effect, Respond)}
+
+
+@pytest.mark.parametrize("limits", [{"uncommitted_bytes_max": 400}, {"uncommitted_entries_max": 20}])
+def test_requests_beyond_raft_limits_are_rejected_without_effect(limits: dict[str, int]) -> None:
+    node, accepted = active_node(**limits), 0
+    for _ in range(2):
+        results = responses(run(node, *(Call(call, AllocateProducerIds(0)) for call in range(100))))
+        rejected = [isinstance(results[call], BrokerNotAvailable) for call in range(100)]
+        first = rejected.index(True)
+        assert first > 0 and all(rejected[first:])
+        accepted += first
+        assert node.image.state.next_producer_id == accepted * results[0].count
+
+
+def test_step_down_fails_open_calls_and_resets_backpressure() -> None:
+    node = active_node(uncommitted_entries_max=4)
+    for epoch in (10, 20, 30):
+        deposing = raft.AppendRequest(v(2), v(1), epoch, 99, 9, (), 0, 0)
+        effects = run(node, Call(1, AllocateProducerIds(0)), deposing)
+        assert isinstance(responses(effects)[1], BrokerNotAvailable)
+        assert any(isinstance(effect, raft.StepDown) for effect in effects)
+        run(node, Tick(), now_ms=epoch * 1_000)
+    assert responses(run(node, Call(1, AllocateProducerIds(0)), now_ms=30_000))[1].count
+
+
+def test_proposal_rejected_by_raft_is_fatal() -> None:
+    with pytest.raises(RuntimeError):
+        run(active_node(entry_bytes_max=30), Call(1, REGISTER_BROKER))
+
+
+@pytest.fixture
+def unconfirmed(monkeypatch: pytest.MonkeyPatch) -> CoordinatorNode:
+    """An active node whose reads are never confirmed by a majority."""
+    node = active_node()
+    step = node.raft.step
+    monkeypatch.setattr(node.raft, "step", lambda event, now: [] if isinstance(event, raft.Read) else step(event, now))
+    return node
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [FormatCluster("c1"), MetadataRequest(None), RegisterGroupActor(7, "process", "host", 1)],
+    ids=["no change", "read", "error"],
+)
+def test_unrelated_records_of_same_step_do_not_confirm_read(unconfirmed: CoordinatorNode, request_: object) -> None:
+    run(unconfirmed, Call(1, REGISTER_BROKER))
+    effects = run(unconfirmed, Call(2, request_), now_ms=SessionTimeouts.broker_ms)
+    assert unconfirmed.image.state.fenced_brokers == {0}
+    assert responses(effects) == {}
+
+
+def test_commit_of_earlier_request_does_not_confirm_read(unconfirmed: CoordinatorNode) -> None:
+    """The acknowledgements of that commit may have been sent before the second request arrived."""
+    assert responses(run(unconfirmed, Call(1, REGISTER_BROKER), Call(2, REGISTER_BROKER))).keys() == {1}
 
 
 # --- Choosing voters ---

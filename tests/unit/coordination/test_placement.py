@@ -114,8 +114,8 @@ def test_leaders_of_failed_broker_are_spread(nodes: int, factor: int, partitions
     placement = ReplicaPlacer(cluster_of([(broker_id, 2) for broker_id in range(nodes)]))
     placed = [placement.place(min(factor, nodes)).replicas for _ in range(partitions)]
     dead = data.draw(st.integers(0, nodes - 1))
-    leaders = Counter(next(item for item in replicas if item != dead) for replicas in placed)
-    counts = [leaders[item] for item in range(nodes) if item != dead]
+    leaders = Counter(next(replica for replica in replicas if replica != dead) for replicas in placed)
+    counts = [leaders[replica] for replica in range(nodes) if replica != dead]
     assert max(counts) - min(counts) <= 4
 
 
@@ -289,8 +289,6 @@ def test_brokers_on_shared_file_system_are_spread() -> None:
 
 
 HOMES = {0: "a", 1: "b", 2: "c"}
-
-
 DIRECTORIES = {"a": {0: "directory 0"}, "b": {1: "directory 1"}}
 
 

@@ -194,7 +194,7 @@ def test_stale_log_end_reports_are_ignored() -> None:
     cluster.report(first, 0, 99, leader_epoch=cluster.partition.leader_epoch - 1)
     cluster.report(first, 0, 99, partition=5)
     cluster.report(first, 0, 99, topic_id=b"?" * 16)
-    assert all(item.log_end == -1 for item in cluster.partition.unclean)
+    assert all(replica.log_end == -1 for replica in cluster.partition.unclean)
     with pytest.raises(ClusterMismatch):
         cluster.call(ReportLogEnds(first, 0, "unknown", []))
 
@@ -232,10 +232,10 @@ def test_random_restarts_elect_complete_or_highest_log(seed: int) -> None:
                 ends[victim] = rng.randint(0, ends[victim])
                 restarted_uncleanly = {victim}
             cluster.restart_actor(victim, unclean=bool(restarted_uncleanly))
-        members = {item.broker_id for item in p.unclean} | (restarted_uncleanly & {*p.isr, *p.elr})
-        for item in cluster.partition.unclean:
-            if cluster.partition.awaits_log_ends and cluster.state.is_online(cluster.partition, item.broker_id):
-                cluster.report(item.broker_id, 0, ends[item.broker_id])
+        members = {replica.broker_id for replica in p.unclean} | (restarted_uncleanly & {*p.isr, *p.elr})
+        for replica in cluster.partition.unclean:
+            if cluster.partition.awaits_log_ends and cluster.state.is_online(cluster.partition, replica.broker_id):
+                cluster.report(replica.broker_id, 0, ends[replica.broker_id])
         now = cluster.partition
         if now.leader == -1 or now.leader_epoch == p.leader_epoch or not cluster.state.is_online(now, now.leader):
             continue

@@ -20,8 +20,6 @@ from rayqueue.raft.messages import (
 from rayqueue.raft.raft import RaftConfig, RaftNode
 
 T = TypeVar("T")
-
-
 A, B, C, D = (Voter(one, "x") for one in (1, 2, 3, 4))
 
 

@@ -135,3 +135,20 @@ def test_a_status_comes_also_without_the_groups(slow: None, monkeypatch: pytest.
     monkeypatch.setattr(SlowAdmin, "list_groups", silent)
     found = cluster_groups.with_groups(with_groups_topic(), {})
     assert found.groups == [] and len(found.problems) == 1
+
+
+def test_suspect_replica_is_a_problem() -> None:
+    found = status(PartitionStatus(0, 1, 4, [1], [1], offline=False, suspect=[1]))
+    (problem,) = partition_problems(found)
+    assert "t-0" in problem and "rayqueue log salvage" in problem
+    assert found.suspect == [("t", 0)] and found.to_dict()["suspect"] == 1
+
+
+def test_waiting_reassignment_names_the_brokers_that_it_waits_for() -> None:
+    copying = PartitionStatus(0, 7, 4, [7, 8, 9], [7], offline=False, adding=[9], removing=[8])
+    blocked = dataclasses.replace(copying, isr=[7, 9], suspect=[7])
+    assert "9" in copying.reassignment_wait and "7" not in copying.reassignment_wait
+    assert "7" in blocked.reassignment_wait and "9" not in blocked.reassignment_wait
+    assert blocked.reassignment_wait in partition_problems(status(blocked))[-1]
+    assert copying.reassignment_wait in status(copying).format()
+    assert PartitionStatus(0, 7, 4, [7], [7], offline=False).reassignment_wait == ""
