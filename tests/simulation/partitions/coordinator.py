@@ -3,7 +3,7 @@
 ::
 
     Ask, Register ──▶ Call ──▶ machine ── Append ──▶ (quorum: some time) ──▶ image, log ── Committed ──▶ machine
-    Beat ──▶ SessionOpened, Applied     who says nothing for a lease ──▶ SessionClosed        Publish ──▶ Batch ──▶ brokers
+    Beat ──▶ SessionOpened, Applied   lease expired ──▶ SessionClosed        Publish ──▶ Batch ──▶ brokers
 
 The quorum is modelled by what it promises: what is committed stays, in order; of what was proposed and not committed
 when the active coordinator fails some may be committed after all, the first of it. The next coordinator is a new
