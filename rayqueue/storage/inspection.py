@@ -136,6 +136,8 @@ class _SegmentFiles:
         self._first_batch = 0
         with contextlib.suppress(InvalidMessage):  # `walk` reports it.
             self.schema, self._first_batch = self.scanner.schema()
+        if self.scanner.find_batch(ipc.PREFIX_SIZE) < self._first_batch:
+            self.schema = None  # Its length is corrupt and covers the first batch.
 
     def walk(self) -> Iterator[ScannedBatch | Problem]:
         """Yields every batch, valid or not, and a problem for each unreadable part of the file."""

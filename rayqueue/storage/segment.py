@@ -521,7 +521,7 @@ class SegmentScanner:
         message = self._metadata(0)
         try:
             schema = pa.ipc.read_schema(pa.py_buffer(message))
-            str(schema)  # This raises if a name is not valid UTF-8.
+            schema.names  # noqa: B018 (This raises if a name is not valid UTF-8.)
         except (pa.ArrowException, OSError, ValueError) as error:
             raise InvalidMessage(f"the schema message is corrupt ({error})") from error
         return schema, len(message)

@@ -15,11 +15,13 @@ from hypothesis import strategies as st
 
 from rayqueue.cli.log import log_commands
 from rayqueue.errors import StorageError, UnsupportedVersion
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.storage import inspection
 from rayqueue.storage.cleaner import KeyColumns, LogCleaner
 from tests.unit.storage.harness import (
     NO_LIMIT,
     Crash,
+    FastFiles,
     PowerLoss,
     batch,
     batch_of,
@@ -118,6 +120,18 @@ def test_salvage_loses_at_most_the_batch_with_a_flipped_bit(data: st.DataObject,
         found = read_all(log)
         assert log.end_offset == RECORDS and len(found) >= RECORDS - 1
         assert found.items() <= expected(0, RECORDS).items()
+
+
+def test_salvage_loses_nothing_if_any_byte_of_a_schema_is_corrupt(broker: Path, monkeypatch) -> None:
+    monkeypatch.setattr(inspection, "_files", FastFiles())
+    template = log_directory(broker / "template")
+    write_log(template, flushed=True)
+    for position in range(len(serialize_schema(DEFAULT_SCHEMA))):
+        shutil.copytree(broker / "template", broker / str(position))
+        directory = log_directory(broker / str(position))
+        flip_bit(segment_files(directory)[0], position, bit=7 if position % 2 else position // 2 % 8)
+        salvage(directory)
+        assert read_all(open_log(directory)) == expected(0, RECORDS)
 
 
 def test_salvage_keeps_the_start_offset_and_the_leader_epochs(directory: Path) -> None:
