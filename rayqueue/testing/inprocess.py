@@ -16,7 +16,6 @@ from types import TracebackType
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from rayqueue.actors.actor import ConnectorFactory
 from rayqueue.actors.broker import Broker
@@ -29,8 +28,9 @@ from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, s
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
 from rayqueue.net.addresses import format_addresses
-from rayqueue.protocol.batches import ENTRY
+from rayqueue.protocol.ipc import PREFIX
 from rayqueue.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
+from rayqueue.storage import inspection
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
@@ -291,13 +291,17 @@ class InProcessCluster:
         Raises:
             ValueError: The broker does not store that offset.
         """
-        for segment in self.segment_files(broker_id, topic, partition):
-            for entry in np.fromfile(segment.with_suffix(".index"), ENTRY):
-                if entry["base_offset"] <= offset <= entry["last_offset"]:
-                    middle_of_body = int(entry["position"]) + (int(entry["header_length"]) + int(entry["length"])) // 2
-                    files = OsFiles()
-                    (byte,) = files.read(str(segment), middle_of_body, 1)
-                    files.overwrite(str(segment), middle_of_body, bytes([byte ^ 1]))
+        files = OsFiles()
+        for path in map(str, self.segment_files(broker_id, topic, partition)):
+            # The index is not used, because a replica can acknowledge a batch before it writes the index entry.
+            for batch in inspection.dump(path):
+                if isinstance(batch, inspection.Problem):
+                    continue
+                if batch.header.base_offset <= offset <= batch.header.last_offset:
+                    _, metadata_length = PREFIX.unpack(files.read(path, batch.position, PREFIX.size))
+                    middle_of_body = batch.position + (PREFIX.size + metadata_length + batch.length) // 2
+                    (byte,) = files.read(path, middle_of_body, 1)
+                    files.overwrite(path, middle_of_body, bytes([byte ^ 1]))
                     return
         raise ValueError(f"Broker {broker_id} does not store offset {offset} of {topic}-{partition}.")
 
