@@ -23,7 +23,7 @@ from rayqueue.actors.options import Address
 from rayqueue.backoff import doubled
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.metadata import ClusterState, Record, decode_record
-from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError
+from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, RequestTimeout
 from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.protocol.api import Api, Request, Response
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
@@ -241,7 +241,9 @@ class CoordinatorClient:
 
     def _connection_failed(self, address: Address, connection: ClientConnection | None, error: RayQueueError) -> None:
         if connection is not None and connection is self._active:
-            log.warning("Lost the heartbeat connection to the active coordinator %s:%d: %s", *address, error)
+            # A closed connection is normal when the coordinator shuts down.
+            level = logging.WARNING if isinstance(error, RequestTimeout) else logging.INFO
+            log.log(level, "Lost the heartbeat connection to the active coordinator %s:%d: %s", *address, error)
         elif not error.retriable and str(error) != str(self._errors.get(address)):
             log.error("Failed to send a heartbeat to coordinator %s:%d: %s", *address, error)
         self._errors[address] = error

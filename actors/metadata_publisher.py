@@ -238,7 +238,8 @@ class MetadataPublisher:
             subscriber.last_heartbeat_s = min(now_s, subscriber.last_heartbeat_s + stall_s)
         if stall_s > self._interval_s:
             # Processes may have closed their connections in the meantime, and they need time to reconnect.
-            log.warning("The coordinator's event loop stalled for %.1f s", stall_s)
+            level = logging.WARNING if stall_s > self._timeout_s else logging.INFO
+            log.log(level, "The coordinator's event loop stalled for %.1f s", stall_s)
             self._notify(SessionEvent(self._epoch, Stalled()))
 
     def _on_timer(self) -> None:

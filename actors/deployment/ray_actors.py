@@ -57,7 +57,7 @@ class _RayActor:
     """Exposes a server to Ray.
 
     The servers cannot be Ray actors themselves, because Ray would run a class with coroutine methods on its own event
-    loop. Each subclass imports its server in the constructor, so that a process loads only the code that it runs.
+    loop. Each subclass imports its server in the constructor, so that a process loads only the server that it runs.
     """
 
     _server: Any

@@ -117,7 +117,7 @@ BROKER_SETTINGS = table(
     ),
     Setting(
         "broker.session.timeout.ms",
-        2_000,
+        1_500,
         integer(20, INT32_MAX),
         "Time without a heartbeat after which other replicas take over the partitions of a process, in milliseconds. "
         "It must be at least twice `broker.heartbeat.interval.ms`. A process that exits is detected immediately.",

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 CONFIG = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
 ROLES = ["replica", "broker", "coordinator"]
 
-needs_pidfd = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="Killing a hung process requires os.pidfd_open.")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux lets the supervisor detect a hang.")
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def test_killing_all_processes_at_once_loses_nothing(env: Env, cluster):
         wait_until_healthy(cluster, without=processes)
 
 
-@needs_pidfd
+@needs_linux
 def test_hung_leader_is_replaced(env: Env, cluster):
     topic = env.topic()
     victim = process_serving(env, topic, "replica")

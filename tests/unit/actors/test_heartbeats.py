@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
@@ -85,7 +86,8 @@ def events() -> list:
 @pytest.fixture
 def publisher(loop, events) -> MetadataPublisher:
     """An active publisher in epoch 1, with an interval of 0.5 s and a session timeout of 2 s."""
-    publisher = MetadataPublisher(loop, BrokerConfig.parse(), lambda event: events.append(event.event))
+    config = BrokerConfig.parse({"broker.session.timeout.ms": 2000})
+    publisher = MetadataPublisher(loop, config, lambda event: events.append(event.event))
     publisher.start()
     publisher.set_epoch(1)
     return publisher
@@ -239,6 +241,12 @@ def test_coordinator_that_cannot_apply_a_record_steps_down_and_reports_it(server
     assert broker.report().state == "running"
     coordinator.stop()
     assert wait_for_state(servers.coordinator(), "failed").error == errors.UnsupportedVersion.code
+
+
+def test_orderly_start_and_stop_log_no_warnings(tmp_path, caplog):
+    with InProcessCluster(tmp_path, brokers=2, config={"broker.session.timeout.ms": 10_000}):
+        pass
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 def test_older_copy_of_the_metadata_is_not_loaded(publisher, events):
