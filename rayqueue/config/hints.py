@@ -28,7 +28,7 @@ OTHER_NAMES = {
     "max.in.flight.requests.per.connection": "max.in.flight",
     "partition.assignment.strategy": "partition.assignment",
 }
-_NO_TLS = "rayqueue does not support TLS or SASL yet. Clients authenticate with the setting 'token'."
+_NO_TLS = "rayqueue's clients do not support TLS or SASL yet. They authenticate with the setting 'token'."
 _TOPIC_IS_AN_ARGUMENT = "Pass the topic as an argument, as in Consumer('clicks') or produce('clicks', value)."
 # Advice for Kafka settings that have no equivalent. A key that ends with a dot matches every name with that prefix.
 UNSUPPORTED = {
