@@ -51,7 +51,6 @@ def test_member_token_is_stored_but_never_shown(servers: Servers, caplog):
     assert MEMBER_TOKEN not in f"{coordinator.options} {broker.options} {caplog.text}"
 
 
-@pytest.mark.skip(reason="LEGACY: needs the new replica actor and group coordinator.")
 def test_all_files_and_directories_are_private(tmp_path):
     data_dir, umask = tmp_path / "parent" / "data", os.umask(0)
     try:
@@ -72,8 +71,7 @@ def tls_config(directory: Path, ca: trustme.CA, host: str = HOST) -> dict[str, s
     return {"security.protocol": "SSL", **{f"ssl.{name}.location": str(directory / name) for name in files}}
 
 
-@pytest.mark.skip(reason="LEGACY: needs the new replica actor and group coordinator.")
-def test_all_actors_use_tls(tmp_path):
+def test_listeners_and_replication_use_tls(tmp_path):
     ca, context = trustme.CA(), ssl.create_default_context()
     ca.configure_trust(context)
 
@@ -94,8 +92,7 @@ def test_all_actors_use_tls(tmp_path):
         wait_until(lambda: active.overview().metadata.topics[0].partitions[0].isr == [1])
         cluster.start_replica(0)
         wait_until(lambda: len(active.overview().metadata.topics[0].partitions[0].isr) == 2)
-        cluster.start_group_coordinator(0)
-        for actor in (active, cluster._brokers[0], cluster._replicas[0, 0], cluster._groups[0]):
+        for actor in (active, cluster._brokers[0], cluster._replicas[0, 0]):
             assert asyncio.run(request(actor.port)).incarnation == actor.incarnation
             with pytest.raises((errors.BrokerNotAvailable, errors.ProtocolError)):
                 asyncio.run(request(actor.port, tls=None))
