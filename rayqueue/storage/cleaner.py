@@ -335,6 +335,8 @@ class LogCleaner:
                 raise
         except OSError as error:
             raise StorageError(f"Failed to compact the log in {log.directory}: {error}") from error
+        if cleaning.replaced:
+            logger.info("Compacted the log in %s.", log.directory)
         return cleaning.replaced
 
 

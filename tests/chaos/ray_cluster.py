@@ -50,8 +50,8 @@ class Node:
         return self.home / DATA.removeprefix("~/")
 
     def compactions(self) -> int:
-        """How often a log was compacted here, as its processes say."""
-        return sum(log.read_text().count("was compacted up to offset") for log in (self.data / "logs").glob("*.log"))
+        """Returns the number of compactions in the log files of this node."""
+        return sum(log.read_text().count("Compacted the log in") for log in (self.data / "logs").glob("*.log"))
 
     def broken_invariants(self) -> list[str]:
         """Assertions that failed here, as its processes say: each ended one, and the next may have hidden it."""
