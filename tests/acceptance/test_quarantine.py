@@ -8,6 +8,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.testing import wait_until
+from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, Env
 
 RECORDS = 20
@@ -54,10 +55,11 @@ def test_replica_recovers_from_a_failed_write_without_a_restart(replicated: Env)
     assert env.read_numbers(topic) == [*ALL, RECORDS]
 
 
-def test_only_copy_that_cannot_be_opened_stays_offline_and_unchanged(single: Env):
+def test_only_copy_that_cannot_be_opened_stays_offline_until_it_is_salvaged(single: Env):
     env, topic = single, filled_topic(single)
     env.cluster.stop_replica(0)
-    env.cluster.segment_files(0, topic)[1].unlink()
+    _, lost, following, *_ = env.cluster.segment_files(0, topic)
+    lost.unlink()
     remaining = env.stored_bytes(0, topic)
     for _ in range(2):
         env.cluster.start_replica(0)
@@ -65,7 +67,13 @@ def test_only_copy_that_cannot_be_opened_stays_offline_and_unchanged(single: Env
             env.producer().produce(topic, b"rejected").result(TIMEOUT)
         env.cluster.stop_replica(0)
     assert env.stored_bytes(0, topic) == remaining
-    env.cluster.start_replica(0)
+
+    env.cluster.stop()
+    Cli(env.servers)("log", "salvage", lost.parent, "--yes")
+    env.cluster.start()
+    wait_until(lambda: not env.partition(topic).suspect)
+    env.fill(topic, 1, start=RECORDS)
+    assert env.read_numbers(topic) == [*ALL[: int(lost.stem)], *ALL[int(following.stem) :], RECORDS]
 
 
 def test_corrupt_sole_leader_hands_over_once_another_replica_is_in_sync(start_cluster):

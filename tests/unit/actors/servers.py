@@ -12,6 +12,7 @@ from rayqueue.actors.actor import Actor
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, ProcessReport
+from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.net.blocking import BlockingClient
 from rayqueue.testing import wait_until
@@ -66,6 +67,11 @@ class Servers:
         broker = self.broker(coordinator, **options)
         wait_for_state(broker, "running")
         return broker
+
+    def replica(self, broker: Broker, number: int = 0) -> PartitionReplica:
+        """Starts a replica actor without waiting for it."""
+        self._actors.append(actor := PartitionReplica(broker.options, number, on_failure=self.failures.append))
+        return actor
 
     def close(self) -> None:
         for actor in reversed(self._actors):
