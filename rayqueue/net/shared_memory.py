@@ -46,10 +46,11 @@ class ServerMemory:
         try:
             os.ftruncate(self._fd, size)
             fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-            self._memory = memoryview(mmap.mmap(self._fd, size, mmap.MAP_SHARED, mmap.PROT_READ))
+            self._mapping = mmap.mmap(self._fd, size, mmap.MAP_SHARED, mmap.PROT_READ)
         except BaseException:
             os.close(self._fd)
             raise
+        self._memory = memoryview(self._mapping)
         self.offer = SharedMemory(os.getpid(), self._fd, size, name)
 
     def copy_batches(self, batches: Sequence[ProduceBatch], buffers: Sequence[Buffer]) -> list[Buffer]:
@@ -75,7 +76,9 @@ class ServerMemory:
         return copy
 
     def close(self) -> None:
-        """Closes the file descriptor. The memory is freed when neither side maps it."""
+        """Unmaps the memory and closes its file. The memory is freed when the producer has unmapped it too."""
+        self._memory.release()
+        self._mapping.close()
         os.close(self._fd)
 
 

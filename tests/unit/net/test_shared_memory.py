@@ -89,6 +89,13 @@ def test_a_buffer_outlives_both_ends(server: ServerMemory) -> None:
     assert row == message.to_pybytes()
 
 
+def test_close_releases_the_memory_without_garbage_collection() -> None:
+    memory = ServerMemory(SIZE)
+    assert memory.offer.name in Path("/proc/self/maps").read_text()
+    memory.close()
+    assert memory.offer.name not in Path("/proc/self/maps").read_text()
+
+
 def test_buffer_outside_the_memory_is_not_referenced(client: ClientMemory) -> None:
     description = header()
     assert not client.refer(description, pa.py_buffer(b"elsewhere"))
