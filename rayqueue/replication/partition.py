@@ -47,6 +47,7 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
     UnknownLeaderEpoch,
+    UnknownTopicOrPartition,
 )
 from rayqueue.protocol.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIMESTAMP, BatchHeader
 from rayqueue.protocol.batches import batch_header
@@ -660,7 +661,9 @@ class Partition:
             self._fetch_failing_since_s = now_s
         message = f"Failed to replicate from broker {self.record.leader}: {error}"
         if message != self._fetch_error:
-            logger.log(logging.DEBUG if error.retriable else logging.ERROR, "Partition %s: %s", self, message)
+            # The leader may learn of a new topic later than this replica, and of a deleted one earlier.
+            is_expected = error.retriable or isinstance(error, UnknownTopicOrPartition)
+            logger.log(logging.DEBUG if is_expected else logging.ERROR, "Partition %s: %s", self, message)
         self._fetch_error = message
         # Many partitions share a full disk, and at the usual pace their retries would keep the leaders busy.
         max_backoff_s = self._context.config.replica_fetch_backoff_ms / 1000
