@@ -10,7 +10,7 @@
         coordinators.json       the last known addresses of the coordinators
         lock, locks/            the locks of the broker and of its other processes
         ports/                  the port of each process
-        partitions/             the logs
+        partitions/, markers/   the logs, see `storage.log`
 
 Only the process that holds the corresponding lock writes a file. Only the owner can read files and directories.
 """

@@ -14,7 +14,7 @@ from rayqueue.storage.files import NO_SPACE, FileSystem, replace_file, sync_file
 
 CHECKPOINT_FILE = "checkpoint"
 SNAPSHOT_SUFFIX = ".snapshot"
-# The version of the whole directory, including its indexes and snapshots. rayqueue 0.1 wrote version 1.
+# The version of the whole directory, including its indexes and snapshots.
 VERSION = 2
 # The value of `corrupt_offset` after a failed write or fsync, when any part of the log may be affected.
 UNKNOWN_OFFSET = -1
@@ -45,20 +45,17 @@ class Checkpoint(msgspec.Struct, frozen=True):
     generation: int = 0
     leader_epochs: list[tuple[int, int]] = []
     segment_created_ms: int = -1
-    high_watermark: int = msgspec.field(default=-1, name="committed")
-    compacted_offset: int = msgspec.field(default=0, name="compacted")
+    high_watermark: int = -1
+    compacted_offset: int = 0
     tombstone_horizon: int = 0
     corrupt_offset: int | None = None
     version: int = VERSION
 
 
 class _Envelope(msgspec.Struct):
-    """The version of a checkpoint, and the fields in which version 1 recorded lost records."""
+    """The only field that checkpoints of all versions share."""
 
     version: int
-    is_short: bool = False
-    hole: tuple[int, int] | None = None
-    damaged_below: int = 0
 
 
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
@@ -72,7 +69,7 @@ def read_checkpoint(files: FileSystem, directory: str) -> Checkpoint | None:
 
     Raises:
         CorruptLog: The file is corrupt.
-        UnsupportedVersion: A newer release wrote the file.
+        UnsupportedVersion: The file has another format version.
     """
     path = os.path.join(directory, CHECKPOINT_FILE)
     try:
@@ -82,18 +79,15 @@ def read_checkpoint(files: FileSystem, directory: str) -> Checkpoint | None:
     if rest[:8] != b"%08x" % google_crc32c.value(line):
         raise CorruptLog(f"{path} does not match its CRC32C.")
     try:
-        envelope = msgspec.json.decode(line, type=_Envelope)
-        if not 1 <= envelope.version <= VERSION:
+        version = msgspec.json.decode(line, type=_Envelope).version
+        if version != VERSION:
             raise UnsupportedVersion(
-                f"{path} has format version {envelope.version}, but this release supports versions up to {VERSION}. "
-                "Upgrade rayqueue."
+                f"{path} has format version {version}, but this release supports only version {VERSION}. Use the "
+                "release of rayqueue that wrote it."
             )
-        checkpoint = msgspec.json.decode(line, type=Checkpoint)
+        return msgspec.json.decode(line, type=Checkpoint)
     except msgspec.DecodeError as error:
         raise UnsupportedVersion(f"{path} has an unknown format ({error}). Upgrade rayqueue.") from error
-    if envelope.is_short or envelope.hole or envelope.damaged_below > checkpoint.log_start_offset:
-        return msgspec.structs.replace(checkpoint, corrupt_offset=UNKNOWN_OFFSET, version=VERSION)
-    return msgspec.structs.replace(checkpoint, version=VERSION)
 
 
 def write_checkpoint(files: FileSystem, directory: str, checkpoint: Checkpoint) -> None:
@@ -123,7 +117,7 @@ def write_checkpoint(files: FileSystem, directory: str, checkpoint: Checkpoint) 
 def marker_path(directory: str) -> str:
     """Returns the path of the marker for the log in ``<broker directory>/partitions/<name>``."""
     parent, name = os.path.split(directory)
-    return os.path.join(os.path.dirname(parent), "begun", name)
+    return os.path.join(os.path.dirname(parent), "markers", name)
 
 
 def create_marker(files: FileSystem, marker: str) -> None:

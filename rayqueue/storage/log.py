@@ -11,7 +11,7 @@ Files
         00000000000000004181.index
         00000000000000004181.snapshot   producer state below offset 4181: a CRC32C, then the caller's bytes
         checkpoint                      one line of JSON (`Checkpoint`), then a line with its CRC32C
-    <broker directory>/begun/<topic>-<topic id>-<partition>
+    <broker directory>/markers/<topic>-<topic id>-<partition>
                                         marker that distinguishes a lost log from one that was never written
 
     .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`protocol.batch_header`)

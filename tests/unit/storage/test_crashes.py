@@ -154,7 +154,10 @@ class History:
         self.now += 1
         old, old_files = self.directory, self.files
         self.directory, self.files = log_directory(self.root / str(self.now)), self.file_system()
-        for source, target in ((old, self.directory), (old.parents[1] / "begun", self.directory.parents[1] / "begun")):
+        for source, target in (
+            (old, self.directory),
+            (old.parents[1] / "markers", self.directory.parents[1] / "markers"),
+        ):
             old_files.lose_power(str(source), target, self.rng)
             self.files.adopt(target)
         old_files.close()

@@ -51,10 +51,10 @@ def shorten(path: Path, by: int) -> None:
     os.truncate(path, path.stat().st_size - by)
 
 
-def edit_checkpoint(directory: Path, remove: tuple[str, ...] = (), **changes: object) -> None:
+def edit_checkpoint(directory: Path, **changes: object) -> None:
     path = directory / "checkpoint"
     fields = json.loads(path.read_text().splitlines()[0]) | changes
-    line = json.dumps({name: value for name, value in fields.items() if name not in remove}).encode()
+    line = json.dumps(fields).encode()
     path.write_bytes(b"%b\n%08x\n" % (line, google_crc32c.value(line)))
 
 
@@ -206,26 +206,13 @@ def test_flipped_bit_in_the_batch_version_is_corruption(broker: Path, directory:
 
 @pytest.mark.parametrize("unclean", [False, True])
 @pytest.mark.parametrize("flushed", [False, True])
-def test_unknown_checkpoint_version_changes_nothing(broker: Path, flushed: bool, unclean: bool) -> None:
+@pytest.mark.parametrize("version", [1, 3])
+def test_unknown_checkpoint_version_changes_nothing(broker: Path, version: int, flushed: bool, unclean: bool) -> None:
     directory = log_directory(broker)
     write_log(directory, flushed)
     (directory / "future.tmp").write_bytes(b"data")
-    edit_checkpoint(directory, version=3, recovery_point="another type")
+    edit_checkpoint(directory, version=version, recovery_point="another type")
     assert_rejected(broker, UnsupportedVersion, unclean)
-
-
-@pytest.mark.parametrize("is_short", [False, True])
-def test_log_of_release_0_1_is_read(broker: Path, directory: Path, is_short: bool) -> None:
-    write_log(directory, flushed=True)
-    for path in segment_files(directory)[:-1]:
-        path.write_bytes(path.read_bytes() + ipc.END_OF_STREAM)
-    (broker / "begun" / directory.name).write_bytes(b"")
-    new_fields = ("end_offset", "tombstone_horizon", "corrupt_offset")
-    edit_checkpoint(directory, new_fields, version=1, is_short=is_short, hole=None, damaged_from=0, damaged_below=0)
-    log = open_log(directory)
-    fill(log, 1)
-    assert read_all(log) == expected(0, RECORDS + 1)
-    assert (log.corrupt_offset is not None) == is_short
 
 
 WRITER = """
