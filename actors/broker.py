@@ -26,8 +26,12 @@ from rayqueue.coordination.metadata import ClusterState, Record, describe_cluste
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, GroupCoordinatorNotAvailable, TopicAlreadyExists
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinator, GroupCoordinatorAddress
-from rayqueue.protocol.murmur2 import partition_of
+from rayqueue.protocol.groups import (
+    FIND_GROUP_COORDINATOR,
+    FindGroupCoordinatorRequest,
+    GroupCoordinatorAddress,
+    shard_of,
+)
 
 log = logging.getLogger(__name__)
 
@@ -218,13 +222,13 @@ class Broker(BrokerActor):
         block = await self.coordinator.call(rpc.ALLOCATE_PRODUCER_IDS, request, COORDINATOR_TIMEOUT_S)
         self._producer_ids = range(block.first, block.first + block.count)
 
-    async def _handle_find_group_coordinator(self, request: FindGroupCoordinator) -> GroupCoordinatorAddress:
+    async def _handle_find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
         self._check_registered()
         if GROUPS_TOPIC not in self.metadata.state.topics:
             await self._create_groups_topic()
         try:
             address = find_group_coordinator(self.metadata.state, request)
-            if address.leader_epoch > request.known:
+            if address.leader_epoch > request.failed_epoch:
                 return address
         except GroupCoordinatorNotAvailable as error:
             log.debug("Waiting for a group coordinator: %s", error)
@@ -241,7 +245,7 @@ class Broker(BrokerActor):
         await self.metadata.wait_for(response.index, METADATA_WAIT_S)
 
 
-def find_group_coordinator(state: ClusterState, request: FindGroupCoordinator) -> GroupCoordinatorAddress:
+def find_group_coordinator(state: ClusterState, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
     """Returns the group coordinator of the broker that leads the group's partition of the offsets topic.
 
     Raises:
@@ -251,7 +255,7 @@ def find_group_coordinator(state: ClusterState, request: FindGroupCoordinator) -
     if topic is None:
         raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} is being created. Retry later.")
     count = len(topic.partitions)
-    number = partition_of(request.group_id.encode(), count) if request.shard < 0 else request.shard
+    number = shard_of(request.group_id, count) if request.shard < 0 else request.shard
     if number >= count:
         raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} has no partition {number}.")
     partition = topic.partitions[number]

@@ -1,249 +1,399 @@
-"""The group coordinator: the actor beside a broker that serves the consumer groups whose shards the broker leads.
+"""The `GroupCoordinator` actor, which serves the consumer groups of the shards that its broker leads.
 
-The state of a shard lies in its partition of the topic of groups, nothing of it here: a group coordinator has no data,
-only a lock, so that one process of a broker at a time serves, and a port. One loop takes what members, clients, the
-metadata log and the leaders of the partitions say, and has the shards' machines step.
+The actor has no data of its own. It loads each shard from its partition of the offsets topic, and feeds the shard's
+state machine (`rayqueue.groups.coordinator`) with requests, commits, metadata and time.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import os
-import threading
+import uuid
 from collections.abc import Callable
-from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeoutError  # the builtin one only from Python 3.11 on
-from pathlib import Path
 from typing import Any
 
-from rayqueue.actors.driver import Driver, die
-from rayqueue.actors.groups.batches import Latest
-from rayqueue.actors.groups.finding import shard_of
-from rayqueue.actors.groups.group_stream import GroupStream, Heartbeat, StreamEnded
-from rayqueue.actors.groups.log import Answered, ShardLog
-from rayqueue.actors.groups.places import Place, Places, PlacesFollower
-from rayqueue.actors.groups.shards import NO_GROUPS, Ask, Shards, replay_all
-from rayqueue.actors.legacy import PROTOCOL_VERSION, Action, DataServer, Identity, ServerExchange, typed
-from rayqueue.actors.metadata.registration import Registration
+from rayqueue.actors.actor import BrokerActor, boot_ms, wall_ms
+from rayqueue.actors.group_log import ShardLeader, ShardLog
 from rayqueue.actors.options import BrokerOptions, ProcessReport
-from rayqueue.actors.processes.directory_lock import DirectoryLock, groups_lock
-from rayqueue.actors.processes.ports import bind_server
-from rayqueue.actors.processes.progress import Progress
+from rayqueue.backoff import doubled
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.metadata import ClusterState, Record
-from rayqueue.errors import NotGroupCoordinator, RayQueueError, RequestTimeout
-from rayqueue.groups.commands import OF_A_GROUP
-from rayqueue.groups.config import GroupConfig
-from rayqueue.protocol.controller import RegisterGroupActor
-from rayqueue.protocol.groups import (
-    ListGroupsRequest,
-    ListGroupsResponse,
-)
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, TopicRecord
+from rayqueue.coordination.topics import GROUPS_RECORD_BYTES_MAX
+from rayqueue.errors import CorruptRecord, NotGroupCoordinator, ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.groups import coordinator as groups
+from rayqueue.groups.assignors import TopicMetadata, Topics
+from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.groups.records import ShardOwner
+from rayqueue.net.framing import Buffer
+from rayqueue.net.server import ServerConnection
+from rayqueue.protocol import groups as rpc
+from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
+from rayqueue.validation import validate
 
 log = logging.getLogger(__name__)
 
-JOIN_TIMEOUT_S = 2.0
-# A request waits so long for its records to be committed; what becomes of it then is not known.
-REQUEST_TIMEOUT_S = 30.0
+CONNECT_TIMEOUT_S = 5.0
+RELOAD_BACKOFF_S = 0.02
+RELOAD_BACKOFF_MAX_S = 1.0
+# Requests wait this long for a shard that is loading. That is usually faster than a retry by the client.
+LOAD_WAIT_S = 1.0
+MAX_BATCH_BYTES = 256 * 1024
+MAX_MEMBERS_PER_CONNECTION = 1_000
+# A connection is closed if this many assignments are pushed to it while its send buffer is full.
+MAX_UNREAD_PUSHES = 64
 
 
-def group_config(config: BrokerConfig) -> GroupConfig:
-    """What the cluster's settings say of groups."""
-    return GroupConfig(
+def coordinator_config(config: BrokerConfig) -> GroupCoordinatorConfig:
+    """Returns the configuration of the shards for the cluster's settings."""
+    max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
+    return GroupCoordinatorConfig(
         disconnect_grace_ms=config.group_disconnect_grace_ms,
         offsets_retention_ms=config.offsets_retention_minutes * 60_000,
-        members_max=config.group_max_size,
-        metadata_bytes_max=config.offset_metadata_max_bytes,
+        max_group_size=config.group_max_size,
+        max_metadata_bytes=config.offset_metadata_max_bytes,
+        max_write_bytes=max_message_bytes * 5 // 8,  # The rest is for Arrow's offsets and timestamps.
     )
 
 
-class GroupCoordinator:
-    """A broker's group coordinator. A plain class: Ray is applied in `actors.deployment.handles`.
-
-    The constructor returns at once and raises nothing that may pass; `report` says how far it has come.
+class GroupCoordinator(BrokerActor):
+    """The group coordinator of one broker. The keyword arguments are those of `Actor`.
 
     Args:
-        options: its broker's.
-        on_failure: called when this process must not go on.
+        options: The broker's options.
     """
 
-    def __init__(
-        self, options: BrokerOptions, on_failure: Callable[[BaseException], None] = die, **keywords: Any
-    ) -> None:
-        self.options = options
-        self._registration = Registration(
-            options, lambda state: state.group_actors.get(options.broker_id), self._on_metadata, on_failure, **keywords
-        )
-        self.incarnation = self._registration.incarnation
-        self.progress = Progress("groups", options, self.incarnation)
-        self._root = Path(options.directory)
-        self._lock = DirectoryLock(groups_lock(self._root))
-        self._driver = Driver("groups", self._handle, self._next_deadline_ms, on_failure=on_failure)
-        self._shards = Shards(options.broker_id, group_config(options.config), self._open_log)
-        self._places = PlacesFollower(options.broker_id)
-        self._told: Places | None = None
-        self._server: DataServer | None = None
-        self._stopping = threading.Event()
-        self._driver.start()
-        self._registration.start(self.progress, self._listen_somewhere, self._register)
+    def __init__(self, options: BrokerOptions, **keywords: Any) -> None:
+        super().__init__("groups", options, **keywords)
+        self._shards: list[Shard] = []  # It is empty until the offsets topic exists.
+        self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
+        self._topics: Topics = {}
+        self.server.register_callback(rpc.GROUP_HEARTBEAT, self._handle_heartbeat)
+        self.server.register(rpc.OFFSET_COMMIT, self._handle_group_request)
+        self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
+        self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
+        self.server.register(rpc.DELETE_GROUP, self._handle_group_request)
+        self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
+        self.start()
 
-    def __repr__(self) -> str:
-        return f"GroupCoordinator(broker {self.options.broker_id}, {self._shards})"
-
-    # --- start and stop ---------------------------------------------------------------------------------------------
-
-    @property
-    def ready(self) -> threading.Event:
-        """Set while it serves what it leads."""
-        return self.progress.ready
-
-    @property
-    def port(self) -> int:
-        """Where it listens; 0 before it does."""
-        return self._server.port if self._server else 0
-
-    def _listen_somewhere(self) -> int | None:
-        """Lock and port: who has the lock is the only one that serves."""
+    async def run(self) -> None:
         options = self.options
-        if not self._lock.acquire(self._stopping, self.progress.waiting):
-            return None
-        self._server = bind_server(
-            self._root,
-            "groups",
-            options.listen_host,
-            self._listen,
-            self._stopping,
-            options.groups_port,
-            self.progress.waiting,
-        )
-        return self._server.port
+        await self.acquire_lock([options.groups_lock])
+        await self.listen("groups", options.groups_port)
+        request = RegisterGroupActor(options.broker_id, self.incarnation, options.advertised_host, self.port)
+        await self.register(REGISTER_GROUP_ACTOR, request)
+        self.set_running()
 
-    def _listen(self, port: int) -> DataServer:
-        options = self.options
-        identity = Identity(
-            PROTOCOL_VERSION, options.cluster_id, "group coordinator", options.broker_id, self.incarnation, os.getpid()
-        )
-        return DataServer(
-            options.listen_host,
-            port,
-            token=options.token,
-            identity=identity,
-            max_message_bytes=options.config.socket_request_max_bytes,
-            actions={
-                **{name: self._of_group(request) for name, request in OF_A_GROUP.items()},
-                "list_groups": typed(ListGroupsRequest, self._list_groups),
-            },
-            exchanges={"group": self._exchange},
-        )
-
-    def _register(self, port: int) -> None:
-        options = self.options
-        request = RegisterGroupActor(options.broker_id, self.incarnation, options.advertised_host, port)
-        self._registration.send("register_group_actor", request)
-
-    def stop(self) -> None:
-        """Stops serving: whoever waits is refused; another one takes over what is led elsewhere by then."""
-        self._stopping.set()
-        self._registration.end_requests()
-        self._registration.end()
-        logs = self._driver.call(self._shards.close)
-        self._driver.stop()
-        for one in logs:
-            one.join(JOIN_TIMEOUT_S)
-        if self._server is not None:
-            self._server.shutdown()
-        self._lock.release()
+    async def close(self) -> None:
+        for shard in self._shards:
+            shard.set_leader(None)
 
     def report(self) -> ProcessReport:
-        """What this process is and how it does; never waits."""
-        return self.progress.report(self.port)
+        report = super().report()
+        problems = [problem for shard in self._shards if (problem := shard.problem) is not None]
+        if report.state == "running" and problems:
+            others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
+            report.problem, report.error = f"{problems[0]}{others}", problems[0].code
+        return report
 
-    # --- the metadata log -------------------------------------------------------------------------------------------
+    # Metadata
 
-    def _on_metadata(self, state: ClusterState, records: list[Record], is_registered: bool) -> None:
-        """On the follower's thread, so the state does not move meanwhile."""
-        places = self._places.follow(state, records)
-        if places != self._told:
-            self._told = places
-            self._driver.post(places)
-        if is_registered:
-            self.progress.running()
+    def registered_incarnation(self, state: ClusterState) -> str | None:
+        record = state.group_actors.get(self.options.broker_id)
+        return record.incarnation if record else None
 
-    # --- exchanges and actions (their connections' threads) ----------------------------------------------------------
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        topics = self._updated_topics(state, records, is_snapshot)
+        topics_changed, self._topics = topics is not self._topics, topics
+        offsets_topic = state.topics.get(GROUPS_TOPIC)
+        if offsets_topic is None:
+            return
+        if not self._shards:  # The number of partitions of the offsets topic never changes.
+            config = coordinator_config(self.options.config)
+            self._shards = [Shard(self, config, self._push) for _ in offsets_topic.partitions]
+        for shard, partition in zip(self._shards, offsets_topic.partitions, strict=True):
+            if topics_changed:
+                shard.step(groups.TopicsChanged(topics))
+            shard.set_leader(self._local_leader(state, partition))
 
-    def _exchange(self, exchange: ServerExchange) -> None:
-        GroupStream(exchange, self._driver.submit).run()
+    def _updated_topics(self, state: ClusterState, records: list[Record], is_snapshot: bool) -> Topics:
+        """Returns all topics. The result is the previous object if no partition or replica has changed."""
+        if is_snapshot:
+            touched, topics = set(state.topics_by_id), {}
+        else:
+            types = (TopicRecord, PartitionRecord, RemoveTopicRecord)
+            touched = {record.topic_id for record in records if isinstance(record, types)}
+            if not touched:
+                return self._topics
+            topics = {name: topic for name, topic in self._topics.items() if topic.topic_id not in touched}
+        for topic_id in touched:
+            if (topic := state.topics_by_id.get(topic_id)) is not None:
+                replicas = tuple(tuple(partition.replicas) for partition in topic.partitions)
+                topics[topic.name] = TopicMetadata(topic_id, replicas)
+        return self._topics if topics == self._topics else topics
 
-    def _of_group(self, kind: type[Any]) -> Action:
-        """The action of a request that is about one group."""
-        return typed(kind, lambda request: self._ask(self._shard_of(request.group_id), request))
+    def _local_leader(self, state: ClusterState, partition: PartitionRecord) -> ShardLeader | None:
+        actor = state.leader_actor(partition)
+        if actor is None or actor.broker_id != self.options.broker_id:
+            return None
+        address = actor.broker_id, actor.host, actor.port, actor.incarnation
+        return ShardLeader(partition.topic_id, partition.partition, partition.leader_epoch, *address)
 
-    def _shard_of(self, group_id: str) -> int:
-        count = self._shards.count
-        if not count:
-            raise NotGroupCoordinator(NO_GROUPS)
-        return shard_of(group_id, count)
+    # Requests
 
-    def _list_groups(self, request: ListGroupsRequest) -> ListGroupsResponse:
-        asked = self._shards.served if request.shard < 0 else [request.shard]
-        answers = [self._ask(shard, ListGroupsRequest(shard)) for shard in asked]
-        return ListGroupsResponse([group for answer in answers for group in answer.groups])
+    def _shard_of(self, group_id: str) -> Shard:
+        if not self._shards:
+            raise NotGroupCoordinator(f"The group coordinator of broker {self.options.broker_id} is starting.")
+        return self._shards[rpc.shard_of(group_id, len(self._shards))]
 
-    def _ask(self, shard: int, message: Any) -> Any:
-        """Asks a shard's machine.
+    def _handle_group_request(self, request: Any) -> asyncio.Future[Any]:
+        return self._shard_of(request.group_id).call(request)
+
+    def _handle_list_groups(self, request: rpc.ListGroupsRequest) -> asyncio.Future[Any]:
+        if not 0 <= request.shard < len(self._shards):
+            raise NotGroupCoordinator(f"This group coordinator does not know {GROUPS_TOPIC}-{request.shard}.")
+        return self._shards[request.shard].call(request)
+
+    def _handle_heartbeat(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.GroupHeartbeatRequest, _: list[Buffer]
+    ) -> None:
+        stream = self._streams.get(connection.number)
+        if stream is None:
+            stream = self._streams[connection.number] = HeartbeatStream(connection, correlation_id)
+            connection.on_close(lambda: self._streams.pop(connection.number).closed())
+        try:
+            shard = self._shard_of(request.group_id)
+        except NotGroupCoordinator as error:
+            response = groups.heartbeat_error(request.group_id, request.member_id, groups.NO_EPOCH, error)
+            connection.respond(correlation_id, response)
+            return
+        stream.handle(shard, request)
+
+    def _push(self, push: groups.Push) -> None:
+        if (stream := self._streams.get(push.stream)) is not None:
+            stream.push(push.response)
+
+
+class HeartbeatStream:
+    """The heartbeats of one connection. All responses carry the correlation id of the first heartbeat."""
+
+    def __init__(self, connection: ServerConnection, correlation_id: int) -> None:
+        self._connection = connection
+        self._correlation_id = correlation_id
+        self._members: dict[groups.GroupMember, Shard] = {}
+        self._unread_pushes = 0
+
+    def handle(self, shard: Shard, request: rpc.GroupHeartbeatRequest) -> None:
+        """Passes a heartbeat to its shard.
 
         Raises:
-            RequestTimeout: what was asked for may have been done or not. RayQueueError: what it answers.
+            ProtocolError: Too many members use this connection.
         """
-        answer: Future[Any] = Future()
-        self._driver.submit(Ask(shard, message, answer.set_result))
+        member, number = (request.group_id, request.member_id), self._connection.number
+        if member not in self._members:
+            if len(self._members) >= MAX_MEMBERS_PER_CONNECTION:
+                raise ProtocolError(f"At most {MAX_MEMBERS_PER_CONNECTION} group members can share a connection.")
+            self._members[member] = shard
+            shard.step(groups.StreamOpened(*member, number))
+        self._connection.request_started()
+        shard.submit(groups.Request(self._respond, request, number))
+
+    def _respond(self, response: rpc.GroupHeartbeatResponse) -> None:
+        self._connection.request_finished()
+        self._connection.respond(self._correlation_id, response)
+
+    def push(self, response: rpc.GroupHeartbeatResponse) -> None:
+        """Sends an unsolicited response. Backpressure cannot limit these, so a stalled member is disconnected."""
+        connection = self._connection
+        self._unread_pushes = 0 if connection.writable else self._unread_pushes + 1
+        if self._unread_pushes <= MAX_UNREAD_PUSHES:
+            connection.respond(self._correlation_id, response)
+        elif not connection.closed:
+            log.warning("Closed the connection of %r, which does not read its group assignments", connection)
+            connection.close()
+
+    def closed(self) -> None:
+        """Notifies the shards that the connection has closed."""
+        for member, shard in self._members.items():
+            shard.step(groups.StreamClosed(*member, self._connection.number))
+
+
+class Shard:
+    """Drives the state machine of one shard. While the broker leads the shard, a task loads and appends to its log.
+
+    The `call` of each request is a function that receives the response. A request waits at most `LOAD_WAIT_S` for the
+    load, and then for at most two appends, each of which has a deadline.
+
+    Args:
+        actor: The group coordinator.
+        config: The configuration of the state machine.
+        push: Sends an unsolicited response to a member.
+
+    Attributes:
+        problem: An error that prevents loading and needs an operator, or None. Any thread may read it.
+    """
+
+    def __init__(self, actor: BrokerActor, config: GroupCoordinatorConfig, push: Callable[[groups.Push], None]) -> None:
+        self.problem: RayQueueError | None = None
+        self._actor = actor
+        self._push = push
+        self._machine = GroupCoordinatorShard(actor.options.broker_id, config)
+        self._max_batch_bytes = min(MAX_BATCH_BYTES, config.max_write_bytes)
+        self._leader: ShardLeader | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._log: ShardLog | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline_ms: int | None = None
+        self._waiting: list[groups.Request] = []  # The requests that wait for the load.
+        self._waiting_timer: asyncio.TimerHandle | None = None
+
+    # Requests
+
+    def call(self, message: Any) -> asyncio.Future[Any]:
+        """Submits a request, and returns a future for its response or its error."""
+        future: asyncio.Future[Any] = self._actor.loop.create_future()
+
+        def respond(response: Any) -> None:
+            if future.cancelled():
+                return
+            if isinstance(response, RayQueueError):
+                future.set_exception(response)
+            else:
+                future.set_result(response)
+
+        self.submit(groups.Request(respond, message))
+        return future
+
+    def submit(self, request: groups.Request) -> None:
+        """Passes a request to the state machine, after a short wait if the shard is being loaded."""
+        if self._machine.is_loaded or self._leader is None or self.problem is not None:
+            self.step(request)
+            return
+        self._waiting.append(request)
+        if self._waiting_timer is None:
+            self._waiting_timer = self._actor.loop.call_later(LOAD_WAIT_S, self._release_waiting)
+
+    def _release_waiting(self) -> None:
+        if self._waiting_timer is not None:
+            self._waiting_timer.cancel()
+        waiting, self._waiting, self._waiting_timer = self._waiting, [], None
+        for request in waiting:
+            self.step(request)
+
+    # The state machine
+
+    def step(self, event: groups.Event) -> None:
+        """Passes an event to the state machine and performs the effects."""
         try:
-            result = answer.result(REQUEST_TIMEOUT_S)
-        except FutureTimeoutError:
-            raise RequestTimeout("the group coordinator did not come to this request in time") from None
-        if isinstance(result, RayQueueError):
-            raise result
-        return result
+            effects = self._machine.step(event, boot_ms(), wall_ms())
+            validate(self._machine)
+        except Exception as error:
+            if not isinstance(event, groups.Replay):
+                # The server would only fail one request, but the state may now differ from the log.
+                self._actor.on_failure(error)
+            raise
+        for effect in effects:
+            match effect:
+                case groups.Append():
+                    assert self._log is not None
+                    self._log.append(effect.number, effect.records)
+                case groups.Respond():
+                    effect.call(effect.response)
+                case groups.Push():
+                    self._push(effect)
+                case groups.Warn():
+                    log.warning("%s", effect.message)
+        self._schedule_tick()
 
-    # --- the logs of the shards (their threads) ----------------------------------------------------------------------
+    def _schedule_tick(self) -> None:
+        deadline_ms = self._machine.next_deadline_ms()
+        if deadline_ms == self._timer_deadline_ms:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_deadline_ms = None, deadline_ms
+        if deadline_ms is not None:
+            self._timer = self._actor.loop.call_later(max(0, deadline_ms - boot_ms()) / 1000, self._tick)
 
-    def _open_log(self, place: Place) -> ShardLog:
-        made = ShardLog(
-            place,
-            incarnation=self.incarnation,
-            cluster_id=self.options.cluster_id,
-            token=self.options.member_token,
-            took_over=self._took_over,
-            post=self._driver.submit,
-            lost=self._lost,
+    def _tick(self) -> None:
+        self._timer = self._timer_deadline_ms = None
+        self.step(groups.Tick())
+
+    # The log
+
+    def set_leader(self, leader: ShardLeader | None) -> None:
+        """Sets the local leader of the shard's partition, or None. Every change unloads the shard."""
+        if leader == self._leader:
+            return
+        if self._task is not None:
+            self._task.cancel()
+        self._leader, self.problem = leader, None
+        self._unload(None)
+        self._task = None if leader is None else self._actor.spawn(self._run(leader))
+        if leader is None:
+            self._release_waiting()
+
+    def _unload(self, error: RayQueueError | None) -> None:
+        self._log = None
+        self.step(groups.Unload(error))
+
+    async def _run(self, leader: ShardLeader) -> None:
+        """Serves the shard until the task is cancelled. After any error, it loads the shard again."""
+        name = f"{GROUPS_TOPIC}-{leader.partition}"
+        failures, previous_message = 0, ""
+        # The leader is checked as well, because connecting can lose a cancellation before Python 3.12.
+        while self._leader is leader:
+            try:
+                await self._serve(leader)
+            except RayQueueError as error:
+                if self._leader is not leader:
+                    return
+                was_loaded = self._machine.is_loaded
+                failures = 0 if was_loaded else failures + 1
+                message = f"Failed to {'append to' if was_loaded else 'load'} {name}: {error}"
+                needs_operator = isinstance(error, UnsupportedVersion | CorruptRecord)
+                if message != previous_message:
+                    log.log(logging.ERROR if needs_operator else logging.INFO, "%s", message)
+                previous_message = message
+                self.problem = type(error)(message) if needs_operator else None
+                if isinstance(error, UnsupportedVersion):
+                    self._unload(self.problem)
+                    self._release_waiting()
+                    return
+                self._unload(NotGroupCoordinator(message))
+                await asyncio.sleep(doubled(RELOAD_BACKOFF_S, failures, RELOAD_BACKOFF_MAX_S))
+
+    async def _serve(self, leader: ShardLeader) -> None:
+        """Loads the shard, and then commits its appends until one fails."""
+        connection = await self._actor.connector.connect(
+            leader.host, leader.port, CONNECT_TIMEOUT_S, broker_id=leader.broker_id, incarnation=leader.incarnation
         )
-        made.start()
-        return made
+        try:
+            if self._leader is not leader:
+                return
+            shard_log = ShardLog(connection, leader, self._max_batch_bytes)
+            await self._load(shard_log, leader)
+            self._log, self.problem = shard_log, None
+            self.step(groups.Loaded())
+            self._release_waiting()
+            while True:
+                self.step(groups.Committed(await shard_log.commit_next()))
+        finally:
+            connection.close()
 
-    def _took_over(self, log_: ShardLog, latest: Latest) -> None:
-        replay_all(log_, latest, self._driver.call, self._shards)
-
-    def _lost(self, log_: ShardLog, reason: str) -> None:
-        self._driver.call(lambda: self._shards.lost(log_, reason))
-
-    # --- the loop ---------------------------------------------------------------------------------------------------
-
-    def _handle(self, taken: list[Any], now_ms: int, wall_ms: int) -> None:
-        for event in taken:
-            match event:
-                case Heartbeat():
-                    self._shards.heartbeat(event)
-                case Ask():
-                    self._shards.ask(event)
-                case Answered():
-                    self._shards.answered(event, now_ms)
-                case Places():
-                    self._shards.placed(event)
-                case StreamEnded():
-                    self._shards.ended(event.stream)
-                case _:
-                    raise TypeError(f"no such event: {event!r}")
-        self._shards.tick(now_ms, wall_ms)
-
-    def _next_deadline_ms(self) -> int | None:
-        return self._shards.next_deadline_ms()
+    async def _load(self, shard_log: ShardLog, leader: ShardLeader) -> None:
+        """Replays the log and fences the previous owners. Nothing is appended to a log that cannot be replayed."""
+        self.step(groups.Elected(leader.leader_epoch))
+        async for records in shard_log.read():
+            self.step(groups.Replay(records))
+        state = self._machine.state
+        generation = state.owner.generation + 1 if state.owner else 1
+        owner = ShardOwner(generation, leader.broker_id, uuid.uuid4().hex, leader.leader_epoch)
+        async for records in shard_log.read(await shard_log.fence(owner)):
+            self.step(groups.Replay(records))
+        if state.owner != owner:
+            raise NotGroupCoordinator(f"Another process has taken generation {generation}.")
+        shard_log.stop_reading()
+        log.info(
+            "Loaded %s-%d in generation %d: %d groups", GROUPS_TOPIC, leader.partition, generation, len(state.groups)
+        )

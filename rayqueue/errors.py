@@ -327,29 +327,19 @@ class ArchiveMismatch(RayQueueError, ValueError):
     code = 1007
 
 
-def _tree(root: type[RayQueueError]) -> dict[str, type[RayQueueError]]:
-    found = {root.__name__: root}
-    for child in root.__subclasses__():
-        found.update(_tree(child))
-    return found
+def _with_subclasses(root: type[RayQueueError]) -> list[type[RayQueueError]]:
+    return [root, *(found for child in root.__subclasses__() for found in _with_subclasses(child))]
 
 
-BY_NAME: dict[str, type[RayQueueError]] = _tree(RayQueueError)
-_BY_CODE = {error_class.code: error_class for error_class in BY_NAME.values()}
+_BY_CODE = {error_class.code: error_class for error_class in _with_subclasses(RayQueueError)}
 
 
 def __dir__() -> list[str]:
     """Returns only the exception names, to keep tab completion short."""
-    return sorted(BY_NAME)
+    return sorted(error_class.__name__ for error_class in _BY_CODE.values())
 
 
 def from_code(code: int, message: str) -> RayQueueError:
     """Rebuilds an exception that a peer sent. An unknown code becomes a plain `RayQueueError`."""
     error_class = _BY_CODE.get(code)
     return error_class(message) if error_class else RayQueueError(f"Error {code}: {message}")
-
-
-def from_wire(name: str, message: str) -> RayQueueError:
-    """Rebuilds an exception that a peer sent. An unknown class name becomes a plain `RayQueueError`."""
-    kind = BY_NAME.get(name)
-    return kind(message) if kind else RayQueueError(f"{name}: {message}")

@@ -1,1 +1,4 @@
-"""Consumer groups: the pure core of a group coordinator (KIP-848). A `ShardMachine` serves one shard of the groups."""
+"""The state machine of the group coordinator (KIP-848). It is deterministic and performs no I/O.
+
+`coordinator.GroupCoordinatorShard` is the entry point. `actors.group_coordinator` connects it to sockets and the log.
+"""

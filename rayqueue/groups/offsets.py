@@ -1,8 +1,11 @@
-"""Committed offsets: who may commit what, what is committed, and when it is forgotten."""
+"""Committed offsets: the rules for committing, fetching, deleting and expiring them.
+
+The functions change nothing. They return the records for the change.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from rayqueue.errors import (
     GroupNotEmpty,
@@ -14,10 +17,9 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownTopicOrPartition,
 )
-from rayqueue.groups.membership import check_ids
-from rayqueue.groups.records import Offset, OffsetKey, Record
-from rayqueue.groups.result import Result, Surroundings
-from rayqueue.groups.state import GroupState, Holding
+from rayqueue.groups.assignors import Topics
+from rayqueue.groups.group import NO_METADATA, ConsumerGroup, check_id
+from rayqueue.groups.records import GroupKey, OffsetAndMetadata, OffsetKey, Record
 from rayqueue.protocol.groups import (
     NO_OFFSET,
     CommittedOffset,
@@ -28,138 +30,196 @@ from rayqueue.protocol.groups import (
     OffsetFetchResponse,
 )
 
+TopicNames = Mapping[bytes, str]  # By topic id.
 
-def commit(around: Surroundings, request: OffsetCommitRequest, wall_ms: int) -> Result:
-    """Commits each offset by itself: one that is refused does not keep the others from being committed.
+
+# Committing
+
+
+def commit_offsets(
+    group: ConsumerGroup,
+    request: OffsetCommitRequest,
+    topics: Topics,
+    names: TopicNames,
+    max_metadata_bytes: int,
+    wall_ms: int,
+) -> tuple[list[Record], OffsetCommitResponse]:
+    """Validates each offset of a request separately, so that a rejected offset does not affect the others.
 
     Raises:
-        UnknownMember, StaleMemberEpoch, GroupNotEmpty, InvalidGroup: all of them are refused.
+        InvalidGroup: An id is empty or too long.
+        GroupNotEmpty: The request is not from a member, but the group has members.
+        UnknownMember: The sender is no longer a member.
+        StaleMemberEpoch: The sender claims an epoch that it was not given.
     """
-    check_ids(request.group_id, request.committer_id or "-")
-    group = around.state.groups.get(request.group_id)
-    holding = _holding(group, request)
+    _check_committer(group, request)
+    committer_id = request.member_id or request.committer_id
     records: list[Record] = []
-    errors, messages = [""] * len(request.offsets), [""] * len(request.offsets)
-    limit = around.config.metadata_bytes_max
-    for place, one in enumerate(request.offsets):
-        problem = _problem(around, holding, request, one, limit)
-        if problem is not None:
-            errors[place], messages[place] = type(problem).__name__, str(problem)
-        elif group is None or not _came_late(group, request, one):
-            key = OffsetKey(request.group_id, one.topic_id, one.partition)
-            value = Offset(one.offset, one.leader_epoch, one.metadata, wall_ms, _committer(request), request.number)
-            records.append((key, value))
-    return Result(records, OffsetCommitResponse(errors, messages))
+    response = OffsetCommitResponse([0] * len(request.offsets), [""] * len(request.offsets))
+    for index, offset in enumerate(request.offsets):
+        partition = GroupPartition(offset.topic_id, offset.partition)
+        try:
+            _check_offset(offset, max_metadata_bytes)
+            if request.member_id:
+                _check_ownership(group, request, partition, names)
+            else:
+                _check_exists(partition, topics, names)
+        except RayQueueError as error:
+            response.errors[index], response.messages[index] = error.code, str(error)
+            continue
+        if not _is_superseded(group.offsets.get(partition), committer_id, request.sequence):
+            value = OffsetAndMetadata(
+                offset.offset, offset.leader_epoch, offset.metadata, wall_ms, committer_id, request.sequence
+            )
+            records.append((OffsetKey(group.group_id, offset.topic_id, offset.partition), value))
+    return records, response
 
 
-def _holding(group: GroupState | None, request: OffsetCommitRequest) -> Holding | None:
-    """What the committing member holds; None: the request names no member, and the group has none."""
+def _check_committer(group: ConsumerGroup, request: OffsetCommitRequest) -> None:
+    check_id("group id", request.group_id)
+    if request.committer_id:
+        check_id("committer id", request.committer_id)
     if not request.member_id:
-        if group is not None and group.members:
+        if group.members:
             raise GroupNotEmpty(
-                f"Cannot set the offsets of group {request.group_id!r} while it has {len(group.members)} members. "
+                f"Cannot set the offsets of group {group.group_id!r} while it has {len(group.members)} members. "
                 "Stop them first. A consumer that uses assign() needs its own group."
             )
-        return None
-    holding = group.current.get(request.member_id) if group is not None else None
-    if holding is None:
-        raise _unknown(request)
-    if request.member_epoch > holding.member_epoch:
-        raise StaleMemberEpoch(f"member {request.member_id!r} was never given epoch {request.member_epoch}")
-    return holding
+        return
+    _check_member(group, request.member_id)
+    if request.member_epoch > group.current[request.member_id].member_epoch:
+        raise StaleMemberEpoch(f"Member {request.member_id!r} was never given epoch {request.member_epoch}.")
 
 
-def _unknown(request: OffsetCommitRequest | OffsetFetchRequest) -> UnknownMember:
-    return UnknownMember(
-        f"{request.member_id!r} is no longer a member of group {request.group_id!r}. The next poll rejoins the group, "
-        "and uncommitted records are read again."
-    )
-
-
-def _problem(
-    around: Surroundings, holding: Holding | None, request: OffsetCommitRequest, one: CommittedOffset, limit: int
-) -> RayQueueError | None:
-    if one.offset < 0:
-        return OffsetOutOfRange(f"A committed offset must not be negative, but it is {one.offset}.")
-    if 4 * len(one.metadata) > limit and len(one.metadata.encode()) > limit:
-        return RecordTooLarge(
-            f"The metadata of a commit exceeds {limit} bytes. Shorten it, or raise offset.metadata.max.bytes."
+def _check_member(group: ConsumerGroup, member_id: str) -> None:
+    if member_id not in group.members:
+        raise UnknownMember(
+            f"{member_id!r} is no longer a member of group {group.group_id!r}. The next poll rejoins the group, and "
+            "uncommitted records are read again."
         )
-    partition = GroupPartition(one.topic_id, one.partition)
-    if holding is None:
-        name = around.names.get(one.topic_id)
-        if name is None or not 0 <= one.partition < len(around.topics[name].replicas):
-            return UnknownTopicOrPartition(f"there is no partition {one.partition} of topic {one.topic_id.hex()}")
-        return None
-    # KIP-1251: a commit may bear any epoch from the one on at which the member was given the partition, not only its
-    # last one. With an older epoch it is refused: other members may have held the partition in between.
-    given = holding.assigned.get(partition)
-    if given is None:
-        given = holding.revoking.get(partition)
-    if given is None or request.member_epoch < given:
-        name = around.names.get(one.topic_id, one.topic_id.hex())
-        return PartitionNotOwned(
-            f"{name}-{one.partition} is not assigned to member {request.member_id!r}. Its new owner resumes from the "
-            "last commit."
+
+
+def _check_offset(offset: CommittedOffset, max_metadata_bytes: int) -> None:
+    if offset.offset < 0:
+        raise OffsetOutOfRange(f"A committed offset must not be negative, but it is {offset.offset}.")
+    if len(offset.metadata.encode()) > max_metadata_bytes:
+        raise RecordTooLarge(
+            f"The metadata of a commit exceeds {max_metadata_bytes} bytes. Shorten it, or raise "
+            "offset.metadata.max.bytes."
         )
-    return None
 
 
-def _committer(request: OffsetCommitRequest) -> str:
-    return request.member_id or request.committer_id
+def _check_ownership(
+    group: ConsumerGroup, request: OffsetCommitRequest, partition: GroupPartition, names: TopicNames
+) -> None:
+    """Accepts any epoch since the partition was assigned to the member (KIP-1251).
+
+    A commit with an earlier epoch is rejected, because another member may have owned the partition in between.
+    """
+    current = group.current[request.member_id]
+    assignment_epoch = current.assigned.get(partition, current.revoking.get(partition))
+    if assignment_epoch is None or request.member_epoch < assignment_epoch:
+        name = names.get(partition.topic_id, partition.topic_id.hex())
+        raise PartitionNotOwned(
+            f"{name}-{partition.partition} is not assigned to member {request.member_id!r}. Its new owner resumes "
+            "from the last commit."
+        )
 
 
-def _came_late(group: GroupState, request: OffsetCommitRequest, one: CommittedOffset) -> bool:
-    """Whether a later commit of the same consumer is in place already: then this one succeeds, but changes nothing."""
-    if not request.number or not _committer(request):
+def _check_exists(partition: GroupPartition, topics: Topics, names: TopicNames) -> None:
+    name = names.get(partition.topic_id)
+    if name is None or not 0 <= partition.partition < len(topics[name].replicas):
+        raise UnknownTopicOrPartition(
+            f"Partition {partition.partition} of topic {name or partition.topic_id.hex()} does not exist."
+        )
+
+
+def _is_superseded(stored: OffsetAndMetadata | None, committer_id: str, sequence: int) -> bool:
+    """Returns whether a later commit of the same consumer has arrived first. Such a commit succeeds without effect."""
+    if stored is None or not committer_id or not sequence:
         return False
-    last = group.offsets.get(GroupPartition(one.topic_id, one.partition))
-    return last is not None and last.committer_id == _committer(request) and request.number < last.number
+    return stored.committer_id == committer_id and sequence < stored.sequence
 
 
-def fetch(around: Surroundings, request: OffsetFetchRequest) -> OffsetFetchResponse:
-    """What is committed.
+# Fetching
+
+
+def fetch_offsets(group: ConsumerGroup, request: OffsetFetchRequest) -> OffsetFetchResponse:
+    """Returns the requested offsets.
 
     Raises:
-        UnknownMember: the request names a member that the group does not have (any more): others may have committed
-            for its partitions since.
+        UnknownMember: The sender is no longer a member, so its partitions may have other owners.
     """
-    group = around.state.groups.get(request.group_id)
-    if request.member_id and (group is None or request.member_id not in group.members):
-        raise _unknown(request)
-    if request.partitions is None:
-        return OffsetFetchResponse(committed(group) if group is not None else [])
-    offsets = group.offsets if group is not None else {}
-    return OffsetFetchResponse([_committed(one, offsets.get(one)) for one in request.partitions])
+    if request.member_id:
+        _check_member(group, request.member_id)
+    partitions = sorted(group.offsets) if request.partitions is None else request.partitions
+    return OffsetFetchResponse(committed_offsets(group, partitions))
 
 
-def committed(group: GroupState) -> list[CommittedOffset]:
-    """All that are, in order."""
-    return [_committed(one, group.offsets[one]) for one in sorted(group.offsets)]
+def committed_offsets(group: ConsumerGroup, partitions: Iterable[GroupPartition]) -> list[CommittedOffset]:
+    """Returns the committed offset of each partition, or `NO_OFFSET`."""
+    offsets = []
+    for partition in partitions:
+        stored = group.offsets.get(partition)
+        if stored is None:
+            offsets.append(CommittedOffset(partition.topic_id, partition.partition, NO_OFFSET))
+        else:
+            fields = stored.offset, stored.leader_epoch, stored.metadata, stored.commit_ms
+            offsets.append(CommittedOffset(partition.topic_id, partition.partition, *fields))
+    return offsets
 
 
-def _committed(one: GroupPartition, value: Offset | None) -> CommittedOffset:
-    if value is None:
-        return CommittedOffset(one.topic_id, one.partition, NO_OFFSET)
-    return CommittedOffset(
-        one.topic_id, one.partition, value.offset, value.leader_epoch, value.metadata, value.commit_ms
-    )
+# Deleting
 
 
-def forget(group: GroupState, partitions: Iterable[GroupPartition]) -> list[Record]:
-    """Nothing is committed for these any more."""
-    return [(OffsetKey(group.group_id, one.topic_id, one.partition), None) for one in partitions]
+def delete_offsets(group: ConsumerGroup, partitions: list[GroupPartition], names: TopicNames) -> list[Record]:
+    """Deletes the offsets of some partitions (KIP-496).
+
+    Raises:
+        GroupNotEmpty: A member subscribes to one of the topics.
+    """
+    subscribers = {name: member_id for member_id, member in group.members.items() for name in member.topics}
+    for partition in partitions:
+        name = names.get(partition.topic_id)
+        if name in subscribers:
+            raise GroupNotEmpty(
+                f"Member {subscribers[name]!r} of group {group.group_id!r} is subscribed to {name}. Stop it first."
+            )
+    return offset_tombstones(group, [partition for partition in partitions if partition in group.offsets])
 
 
-def expired(around: Surroundings, group: GroupState, wall_ms: int) -> list[GroupPartition]:
-    """Offsets that may be forgotten: no member subscribes to the topic, and the retention time has passed since the
-    commit and, if the group has lost all its members, since then too."""
-    before = wall_ms - around.config.offsets_retention_ms
-    if group.record.emptied_ms > before:
+def delete_group(group: ConsumerGroup) -> list[Record]:
+    """Deletes a group with all its offsets.
+
+    Raises:
+        GroupNotEmpty: The group has members.
+    """
+    if group.members:
+        has_stopped_member = any(member.left_temporarily for member in group.members.values())
+        hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""
+        raise GroupNotEmpty(f"Group {group.group_id!r} has active members. Stop its consumers first.{hint}")
+    records = offset_tombstones(group, sorted(group.offsets))
+    if group.metadata is not NO_METADATA:
+        records.append((GroupKey(group.group_id), None))
+    return records
+
+
+def offset_tombstones(group: ConsumerGroup, partitions: Iterable[GroupPartition]) -> list[Record]:
+    """Returns the records that delete the offsets of these partitions."""
+    return [(OffsetKey(group.group_id, partition.topic_id, partition.partition), None) for partition in partitions]
+
+
+def expired_offsets(group: ConsumerGroup, topics: Topics, cutoff_ms: int) -> list[GroupPartition]:
+    """Returns the partitions whose offsets have expired (KIP-211).
+
+    An offset expires if it was committed before the wall-clock time `cutoff_ms` and no member subscribes to its topic.
+    The offsets of a group that became empty after that time do not expire.
+    """
+    if group.metadata.empty_since_ms > cutoff_ms:
         return []
-    subscribed = {around.topics[n].topic_id for m in group.members.values() for n in m.topics if n in around.topics}
+    subscribed = {topics[name].topic_id for name in group.subscribed_topics() if name in topics}
     return [
-        one
-        for one, value in group.offsets.items()
-        if max(value.commit_ms, group.record.emptied_ms) <= before and one.topic_id not in subscribed
+        partition
+        for partition, stored in group.offsets.items()
+        if stored.commit_ms <= cutoff_ms and partition.topic_id not in subscribed
     ]

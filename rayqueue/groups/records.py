@@ -1,117 +1,117 @@
-"""Records of the offsets topic: MessagePack keys and values of a compacted log. Only these change a shard's state.
+"""The records of the offsets topic. Only these records change the state of a shard.
 
-    key                                  value (an array; without one: a tombstone)
-    ["owner"]                            who serves the shard: the fence, see Owner
-    ["barrier"]                          none: says nothing, is there to be committed
-    ["group",   group]                   Group
-    ["member",  group, member]           Member         what a member said of itself
-    ["target",  group, member]           Target         what it is to have
-    ["current", group, member]           Current        what it has, and what it was asked to give up
-    ["offset",  group, topic id, n]      Offset
+Keys and values are MessagePack arrays. A key starts with the record type, and a value starts with its version. A
+record without a value is a tombstone.
 
-Compaction keeps the last value of each key, so a state is a value a key, and keys may be replayed in any order among
-each other. Arrays grow at their ends, with defaults.
+    key                                        value
+    ["owner"]                                  ShardOwner
+    ["barrier"]                                none
+    ["group", group id]                        GroupMetadata
+    ["member", group id, member id]            MemberMetadata
+    ["target", group id, member id]            TargetAssignment
+    ["current", group id, member id]           CurrentAssignment
+    ["offset", group id, topic id, partition]  OffsetAndMetadata
+
+The topic is compacted, so the state is the last value of each key. The order of different keys does not matter.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
-from rayqueue.errors import CorruptRecord
+from rayqueue.errors import CorruptRecord, UnsupportedVersion
 from rayqueue.protocol.groups import GroupPartition
 
-# --- keys -----------------------------------------------------------------------------------------------------------
+VERSION = 0
 
 
-class OwnerKey(msgspec.Struct, tag="owner", array_like=True, frozen=True):
-    """There is one."""
+class _Array(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Rejects unknown fields, because they would be lost when the coordinator rewrites the record."""
 
 
-class BarrierKey(msgspec.Struct, tag="barrier", array_like=True, frozen=True):
-    """There is one."""
+# Keys
 
 
-class GroupKey(msgspec.Struct, tag="group", array_like=True, frozen=True):
-    """Of a group."""
+class OwnerKey(_Array, tag="owner", frozen=True):
+    """The key of the `ShardOwner`."""
 
+
+class BarrierKey(_Array, tag="barrier", frozen=True):
+    """The key of a record without any effect. Its commit proves that the writer still owns the shard."""
+
+
+class GroupKey(_Array, tag="group", frozen=True):
     group_id: str
 
 
-class MemberKey(msgspec.Struct, tag="member", array_like=True, frozen=True):
-    """Of a member."""
-
-    group_id: str
-    member_id: str
-
-
-class TargetKey(msgspec.Struct, tag="target", array_like=True, frozen=True):
-    """Of a member's target assignment."""
-
+class MemberKey(_Array, tag="member", frozen=True):
     group_id: str
     member_id: str
 
 
-class CurrentKey(msgspec.Struct, tag="current", array_like=True, frozen=True):
-    """Of a member's current assignment."""
-
+class TargetAssignmentKey(_Array, tag="target", frozen=True):
     group_id: str
     member_id: str
 
 
-class OffsetKey(msgspec.Struct, tag="offset", array_like=True, frozen=True):
-    """Of a committed offset."""
+class CurrentAssignmentKey(_Array, tag="current", frozen=True):
+    group_id: str
+    member_id: str
 
+
+class OffsetKey(_Array, tag="offset", frozen=True):
     group_id: str
     topic_id: bytes
     partition: int
 
 
-Key = OwnerKey | BarrierKey | GroupKey | MemberKey | TargetKey | CurrentKey | OffsetKey
-
-# --- values ---------------------------------------------------------------------------------------------------------
+# Values
 
 
-class Owner(msgspec.Struct, array_like=True, frozen=True):
-    """A process has taken over the shard.
+class ShardOwner(_Array, tag=VERSION, frozen=True):
+    """The fence that a coordinator appends before it serves a shard.
 
     Attributes:
-        number: one more than that of the owner before it, from 1 on; its producer id and epoch are made of it.
-        leader_epoch: of the shard's partition.
+        generation: The previous owner's generation plus one, starting at 1. It determines the producer id and epoch.
+        attempt_id: A string that is unique for each attempt to load the shard.
+        leader_epoch: The leader epoch of the shard's partition.
     """
 
-    number: int
+    generation: int
     broker_id: int
-    incarnation: str
+    attempt_id: str
     leader_epoch: int
 
 
-class Group(msgspec.Struct, array_like=True, frozen=True):
-    """A group that has, or had, members.
+class GroupMetadata(_Array, tag=VERSION, frozen=True):
+    """The state of a group that has or had members.
 
     Attributes:
-        epoch: rises by one with every change of its members, of what they are to have, and of what they have.
-        changed_epoch: of the last change after which another target assignment is due. target_epoch: of the last
-            target assignment; below changed_epoch while another is due.
-        assignor: of the last target assignment. emptied_ms: wall clock when the last member went, 0 while there are
-            members.
+        epoch: The group epoch. It increases with every change of the members or their assignments.
+        subscription_epoch: The group epoch of the last change that requires a new target assignment.
+        assignment_epoch: The group epoch of the target assignment. A new one is due if it is below
+            `subscription_epoch`.
+        assignor: The assignor that computed the target assignment.
+        empty_since_ms: The wall-clock time at which the last member left, or 0 while the group has members.
     """
 
     epoch: int
-    changed_epoch: int
-    target_epoch: int
+    subscription_epoch: int
+    assignment_epoch: int
     assignor: str
-    emptied_ms: int = 0
+    empty_since_ms: int = 0
 
 
-class Member(msgspec.Struct, array_like=True, frozen=True):
-    """What a member said (`GroupHeartbeat`).
+class MemberMetadata(_Array, tag=VERSION, frozen=True):
+    """The settings and the subscription of a member, as in `GroupHeartbeatRequest`.
 
     Attributes:
-        joined_epoch: the group's, with its coming in. topics: in order.
-        away: a static member that went for a while; its session runs.
-        assignor: the one it votes for; "": it has no opinion.
+        topics: The subscribed topics, sorted.
+        join_epoch: The group epoch at which the member joined.
+        left_temporarily: Whether this is a static member that has stopped. It remains until its session expires.
     """
 
     instance_id: str
@@ -121,51 +121,52 @@ class Member(msgspec.Struct, array_like=True, frozen=True):
     session_timeout_ms: int
     rebalance_timeout_ms: int
     topics: list[str]
-    joined_epoch: int
-    away: bool = False
-    assignor: str = ""
+    assignor: str
+    join_epoch: int
+    left_temporarily: bool = False
 
 
-class TopicPartitions(msgspec.Struct, array_like=True, frozen=True):
-    """Partitions of a topic, in order."""
+class TopicPartitions(_Array, frozen=True):
+    """Partitions of one topic, sorted."""
 
     topic_id: bytes
     partitions: list[int]
 
 
-class Target(msgspec.Struct, array_like=True, frozen=True):
-    """What a member is to have once all others have given it up."""
+class TargetAssignment(_Array, tag=VERSION, frozen=True):
+    """The partitions that a member receives once their previous owners have released them."""
 
     topics: list[TopicPartitions]
 
 
-class HeldPartitions(msgspec.Struct, array_like=True, frozen=True):
-    """Partitions of a topic, in order; epochs: entry i: the group's when partitions[i] was given to the member."""
+class OwnedPartitions(_Array, frozen=True):
+    """Partitions of one topic, sorted, and the epoch at which each of them was assigned to the member."""
 
     topic_id: bytes
     partitions: list[int]
     epochs: list[int]
 
 
-class Current(msgspec.Struct, array_like=True, frozen=True):
-    """What a member has.
+class CurrentAssignment(_Array, tag=VERSION, frozen=True):
+    """The partitions that a member owns.
 
     Attributes:
-        member_epoch: the group's epoch of the last change of `assigned`. assigned: what it is to hold.
-        revoking: what it was to hold before, and has not yet said that it gave up.
+        member_epoch: The group epoch of the last change of `assigned`.
+        assigned: The partitions that the member may consume.
+        revoking: The partitions that the member must release, until it confirms that it has.
     """
 
     member_epoch: int
-    assigned: list[HeldPartitions]
-    revoking: list[HeldPartitions]
+    assigned: list[OwnedPartitions]
+    revoking: list[OwnedPartitions]
 
 
-class Offset(msgspec.Struct, array_like=True, frozen=True):
-    """A committed offset (`CommittedOffset`).
+class OffsetAndMetadata(_Array, tag=VERSION, frozen=True):
+    """A committed offset, as in `CommittedOffset`.
 
     Attributes:
-        committer_id, number: of the commit (a member's id is its committer id): one of the same committer with a lower
-            number came late, and is passed over.
+        committer_id: The member id, or the committer id of a consumer that is not a member.
+        sequence: The sequence number of the commit. The same committer's commits with lower numbers are ignored.
     """
 
     offset: int
@@ -173,74 +174,98 @@ class Offset(msgspec.Struct, array_like=True, frozen=True):
     metadata: str
     commit_ms: int
     committer_id: str = ""
-    number: int = 0
+    sequence: int = 0
 
 
-Value = Owner | Group | Member | Target | Current | Offset
+Key = OwnerKey | BarrierKey | GroupKey | MemberKey | TargetAssignmentKey | CurrentAssignmentKey | OffsetKey
+Value = ShardOwner | GroupMetadata | MemberMetadata | TargetAssignment | CurrentAssignment | OffsetAndMetadata
 Record = tuple[Key, Value | None]
-Encoded = tuple[bytes, bytes | None]
-
-# --- as bytes -------------------------------------------------------------------------------------------------------
+EncodedRecord = tuple[bytes, bytes | None]
 
 BARRIER: Record = (BarrierKey(), None)
 
+# Encoding
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode_key: Any = msgspec.msgpack.Decoder(Key).decode
-_DECODE_VALUE: dict[type, Any] = {
-    OwnerKey: msgspec.msgpack.Decoder(Owner).decode,
-    GroupKey: msgspec.msgpack.Decoder(Group).decode,
-    MemberKey: msgspec.msgpack.Decoder(Member).decode,
-    TargetKey: msgspec.msgpack.Decoder(Target).decode,
-    CurrentKey: msgspec.msgpack.Decoder(Current).decode,
-    OffsetKey: msgspec.msgpack.Decoder(Offset).decode,
+_VALUE_DECODERS: dict[type, Any] = {
+    OwnerKey: msgspec.msgpack.Decoder(ShardOwner).decode,
+    BarrierKey: msgspec.msgpack.Decoder(type(None)).decode,
+    GroupKey: msgspec.msgpack.Decoder(GroupMetadata).decode,
+    MemberKey: msgspec.msgpack.Decoder(MemberMetadata).decode,
+    TargetAssignmentKey: msgspec.msgpack.Decoder(TargetAssignment).decode,
+    CurrentAssignmentKey: msgspec.msgpack.Decoder(CurrentAssignment).decode,
+    OffsetKey: msgspec.msgpack.Decoder(OffsetAndMetadata).decode,
 }
 
 
-def encode_record(record: Record) -> Encoded:
-    """Key and value as they stand in the log."""
+def encode_record(record: Record) -> EncodedRecord:
+    """Returns the key and the value as they are stored in the log."""
     key, value = record
     return _encode(key), None if value is None else _encode(value)
 
 
+def encoded_size(records: Iterable[EncodedRecord]) -> int:
+    """Returns the total size of the keys and values in bytes."""
+    return sum(len(key) + len(value or b"") for key, value in records)
+
+
 def decode_record(key: bytes, value: bytes | None) -> Record:
-    """Of a record of the log.
+    """Decodes a record of the log.
 
     Raises:
-        CorruptRecord: these are no key and value of ours.
+        UnsupportedVersion: The record has an unknown type, version or field.
+        CorruptRecord: The key or the value is not valid MessagePack.
     """
     try:
         decoded = _decode_key(key)
-        if value is None or type(decoded) is BarrierKey:
-            return decoded, None
-        return decoded, _DECODE_VALUE[type(decoded)](value)
-    except msgspec.MsgspecError as error:
-        raise CorruptRecord(f"the offsets topic holds what no group coordinator wrote: {error}") from error
+        return decoded, None if value is None else _VALUE_DECODERS[type(decoded)](value)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        if _is_messagepack(key) and (value is None or _is_messagepack(value)):
+            raise UnsupportedVersion(
+                f"The offsets topic contains a record of an unknown type or version ({error}). Run the rayqueue "
+                "version that wrote it."
+            ) from error
+        raise CorruptRecord(f"The offsets topic contains a record that cannot be decoded ({error}).") from error
 
 
-def owner_record(number: int, broker_id: int, incarnation: str, leader_epoch: int) -> Encoded:
-    """The fence that a shard is taken over with."""
-    return encode_record((OwnerKey(), Owner(number, broker_id, incarnation, leader_epoch)))
+def _is_messagepack(data: bytes) -> bool:
+    try:
+        msgspec.msgpack.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return False
+    return True
 
 
-# --- partitions -----------------------------------------------------------------------------------------------------
+# Sets of partitions
 
 
-def by_topic(partitions: list[GroupPartition]) -> dict[bytes, list[int]]:
-    """Partition numbers by topic id; both in order."""
+def by_topic(partitions: Iterable[GroupPartition]) -> dict[bytes, list[int]]:
+    """Returns the partition numbers for each topic id. Both are sorted."""
     topics: dict[bytes, list[int]] = {}
-    for one in sorted(partitions):
-        topics.setdefault(one.topic_id, []).append(one.partition)
+    for partition in sorted(partitions):
+        topics.setdefault(partition.topic_id, []).append(partition.partition)
     return topics
 
 
-def target_of(partitions: list[GroupPartition]) -> Target:
-    """As a value."""
-    return Target([TopicPartitions(topic_id, numbers) for topic_id, numbers in by_topic(partitions).items()])
+def target_record(group_id: str, member_id: str, partitions: Iterable[GroupPartition]) -> Record:
+    """Returns the record that sets a member's target assignment."""
+    topics = [TopicPartitions(topic_id, numbers) for topic_id, numbers in by_topic(partitions).items()]
+    return TargetAssignmentKey(group_id, member_id), TargetAssignment(topics)
 
 
-def held_of(partitions: dict[GroupPartition, int]) -> list[HeldPartitions]:
-    """As part of a value. partitions: with the epoch at which each was given."""
+def pack_epochs(epochs: Mapping[GroupPartition, int]) -> list[OwnedPartitions]:
+    """Converts a mapping from partitions to their assignment epochs into the stored form."""
     return [
-        HeldPartitions(topic_id, numbers, [partitions[GroupPartition(topic_id, n)] for n in numbers])
-        for topic_id, numbers in by_topic(list(partitions)).items()
+        OwnedPartitions(topic_id, numbers, [epochs[GroupPartition(topic_id, number)] for number in numbers])
+        for topic_id, numbers in by_topic(epochs).items()
     ]
+
+
+def unpack_epochs(topics: list[OwnedPartitions]) -> dict[GroupPartition, int]:
+    """Reverses `pack_epochs`."""
+    return {
+        GroupPartition(topic.topic_id, number): epoch
+        for topic in topics
+        for number, epoch in zip(topic.partitions, topic.epochs, strict=True)
+    }

@@ -154,6 +154,7 @@ class Server:
         self._member_token = member_token
         self._tls = tls
         self._listener: asyncio.AbstractServer | None = None
+        self._accepted = 0
         self._connections: dict[ServerConnection, None] = {}
         self._unauthenticated: dict[ServerConnection, None] = {}  # The oldest is first.
         self._tasks: dict[asyncio.Future[Any], None] = {}
@@ -214,7 +215,8 @@ class Server:
 
     def new_connection(self) -> ServerConnection:
         """Returns the protocol for an accepted socket."""
-        return ServerConnection(self)
+        self._accepted += 1
+        return ServerConnection(self, self._accepted)
 
     def connection_opened(self, connection: ServerConnection) -> None:
         self._connections[connection] = self._unauthenticated[connection] = None
@@ -313,19 +315,19 @@ class ServerConnection(Connection):
     Until the handshake succeeds, the connection accepts only small frames and holds no buffer.
 
     Attributes:
+        number: The position of this connection among those that the server has accepted.
         principal: What the peer has authenticated as.
         client_id: The name that the peer gave, for logs.
         callbacks: Callbacks that replace those of the server for this connection, by API key. The first request of a
             stream installs the method of its session here.
-        sessions: The state that handlers keep for this connection, by API key.
     """
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, number: int) -> None:
         super().__init__(MAX_HANDSHAKE_BYTES, server.allocate)
+        self.number = number
         self.principal = Principal.NONE
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
-        self.sessions: dict[int, Any] = {}
         self._server = server
         self._in_flight = 0
         self._reserved_bytes = 0
@@ -478,7 +480,6 @@ class ServerConnection(Connection):
         super().connection_lost(exc)
         self._release_memory()
         self.callbacks.clear()
-        self.sessions.clear()
 
     def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
         self._cancel_timer()

@@ -1,54 +1,101 @@
-"""The RPCs of group coordinators (KIP-848)."""
+"""The RPCs of group coordinators: membership (KIP-848), committed offsets and group administration.
+
+Each group belongs to one shard, which is a partition of `__consumer_offsets`. The group coordinator on the broker that
+leads the partition serves the group. An `error` field holds an error code, which is 0 on success.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.murmur2 import partition_of
 
-# GroupHeartbeat.member_epoch
-JOIN_EPOCH = 0  # to come in, or to come back after being fenced
-LEAVE_EPOCH = -1  # to go for good
-LEAVE_STATIC_EPOCH = -2  # to go for a while: a static member whose partitions are kept for its session
+# Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
+JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
+LEAVE_EPOCH = -1  # The member leaves permanently.
+LEAVE_STATIC_EPOCH = -2  # A static member stops, and keeps its partitions until its session expires.
 
 NO_OFFSET = -1
 
 
 class GroupPartition(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """A partition as groups name it."""
+    """Identifies a partition by its topic id, so that a recreated topic is a different topic."""
 
     topic_id: bytes
     partition: int
 
 
 class AssignedTopic(msgspec.Struct, array_like=True, frozen=True):
-    """Partitions of one topic, in order. topic: its name."""
+    """The id and the name of a topic, and some of its partitions in ascending order."""
 
     topic_id: bytes
     topic: str
     partitions: list[int]
 
 
-def places(assigned: list[AssignedTopic]) -> list[tuple[str, int]]:
-    """Partitions one by one, each with its topic's name."""
-    return [(one.topic, number) for one in assigned for number in one.partitions]
+def assigned_partitions(topics: list[AssignedTopic]) -> list[tuple[str, int]]:
+    """Flattens an assignment into pairs of topic name and partition."""
+    return [(topic.topic, number) for topic in topics for number in topic.partitions]
 
 
-# --- the session of a member: an exchange of kind "group" ----------------------------------------------------------
+# Finding the coordinator
 
 
-class GroupHeartbeat(msgspec.Struct, array_like=True):
-    """Said by a member at each `heartbeat_interval_ms`, and at once when it has news. None: as it was said last.
+def shard_of(group_id: str, shards: int) -> int:
+    """Returns the shard of a group, given the number of partitions of the offsets topic."""
+    return partition_of(group_id.encode(), shards)
+
+
+class FindGroupCoordinatorRequest(msgspec.Struct, array_like=True):
+    """Looks up a group's coordinator at any broker. The first request creates the offsets topic.
+
+    The error is `GroupCoordinatorNotAvailable` while the group has no coordinator.
 
     Attributes:
-        member_id: chosen by the member, new for each consumer (KIP-1082). instance_id: of a static member, or "".
-        member_epoch: as the coordinator gave it last; JOIN_EPOCH, LEAVE_EPOCH, LEAVE_STATIC_EPOCH.
-        host, client_id: for people. local_brokers: those whose replicas lie on the member's host.
-        session_timeout_ms: silence after which it is out. rebalance_timeout_ms: how long it may hold what it is asked
-            to give up before it is put out; 0: for ever, with a warning in the group's description.
-        topics: names subscribed to (patterns are resolved by the member); those that do not exist are waited for.
-        assignor: "uniform" or "range", the one it votes for: the group has what most members want.
-        owned: what it holds now, also what it still has to give up.
+        failed_epoch: The leader epoch of a coordinator that has failed the client, or -1. The broker waits briefly
+            for a newer one.
+        shard: A shard to look up instead of the group's, or -1.
+    """
+
+    group_id: str
+    failed_epoch: int = -1
+    shard: int = -1
+
+
+class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
+    """The process that serves a shard. The leader epoch of the shard's partition is the coordinator epoch."""
+
+    shard: int
+    broker_id: int
+    host: str
+    port: int
+    incarnation: str
+    leader_epoch: int
+
+
+# Membership
+
+
+class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
+    """Keeps a member's session alive. A member sends it periodically, and immediately after a change.
+
+    A field that is None has not changed. The member's settings are only read from a request that has `topics`.
+
+    Attributes:
+        member_id: A unique id that each consumer generates (KIP-1082).
+        member_epoch: The latest epoch that the member has received, or one of the special values.
+        instance_id: The `group.instance.id` of a static member, or "".
+        host: The member's host, for display.
+        client_id: The member's `client.id`, for display.
+        local_brokers: The brokers on the member's host.
+        session_timeout_ms: The time without a heartbeat after which the member is removed.
+        rebalance_timeout_ms: The time that the member has to release revoked partitions before it is removed, or 0
+            for no limit.
+        topics: The subscribed topic names, which need not exist yet. The member resolves patterns itself.
+        assignor: The member's vote for the group's assignor: "uniform", "range", or "" to abstain.
+        owned: The partitions that the member owns, including revoked ones that it has not released yet. The
+            coordinator ignores this field unless `member_epoch` is the current one.
     """
 
     group_id: str
@@ -66,18 +113,19 @@ class GroupHeartbeat(msgspec.Struct, array_like=True):
 
 
 class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
-    """Answers a heartbeat; comes also unasked, when the member is to hold something else.
+    """Answers a heartbeat. The coordinator also sends it unsolicited when the member's assignment changes.
+
+    The member reacts to an error as follows:
+
+    * `NotGroupCoordinator`: it keeps its partitions and looks up the coordinator again.
+    * `UnknownMember`, `StaleMemberEpoch`: it drops all partitions and rejoins with the same member id.
+    * `FencedInstance`, `UnsupportedAssignor`, `InvalidGroup`, `GroupMaxSizeReached`: it fails.
 
     Attributes:
-        coordinator_epoch: of who answers; a member refuses answers of a lower one than it has heard of.
-        member_epoch: to be used from now on; another one with each change of `assignment`. So a heartbeat that says it
-            was sent by a member that knew of the assignment: only then `owned` tells what was given up for it.
-        assignment: all that the member is to hold now; what it holds beyond is to be given up, and then reported by
-            `owned`; None: as it was said last.
-        error, message: UnknownMember, StaleMemberEpoch (both: let go of everything, join anew under the same id),
-            FencedInstance (another member has this instance_id: final), UnsupportedAssignor, InvalidGroup,
-            GroupMaxSizeReached (final),
-            NotGroupCoordinator (look for another, keep everything).
+        coordinator_epoch: The epoch of the sender. A member ignores a lower epoch than it has already seen.
+        member_epoch: The epoch for the member's next requests. It changes with every change of the assignment.
+        assignment: All partitions that the member may consume now, or None if they have not changed. The member must
+            release all others and confirm that with `owned`.
     """
 
     group_id: str
@@ -86,19 +134,21 @@ class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
     member_epoch: int
     heartbeat_interval_ms: int
     assignment: list[AssignedTopic] | None = None
-    error: str = ""
+    error: int = 0
     message: str = ""
 
 
-# --- actions of the group coordinator ------------------------------------------------------------------------------
+# Offsets
 
 
 class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
-    """A position of a group: the next record it wants.
+    """The position of a group in a partition.
 
     Attributes:
-        offset: NO_OFFSET: nothing is committed. leader_epoch: of the last record consumed, -1 where unknown.
-        metadata: the user's. commit_ms: when it was committed; of a request: 0.
+        offset: The offset of the next record to consume, or `NO_OFFSET` if nothing is committed.
+        leader_epoch: The leader epoch of the last consumed record, or -1 if it is unknown.
+        metadata: A string that the user stores with the offset.
+        commit_ms: The time of the commit. It is 0 in requests.
     """
 
     topic_id: bytes
@@ -110,32 +160,39 @@ class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
 
 
 class OffsetCommitRequest(msgspec.Struct, array_like=True):
-    """Without a member (member_id "") it is taken while the group has no members: a consumer with `assign`, or a reset.
+    """Commits offsets.
 
     Attributes:
-        member_epoch: that under which the member held the partitions.
-        number: rises with each commit of a consumer: a try that was given up and arrives after a later commit (by a
-            connection that broke) must not set its offsets back. 0: not counted.
-        committer_id: whose numbers they are, where there is no member_id. "": they are not counted then.
+        member_id: The committing member, or "" for an offset reset or a consumer that uses `assign`. A request
+            without a member is only accepted while the group is empty.
+        member_epoch: The epoch in which the member consumed the records.
+        sequence: A number that increases with each commit of a consumer, or 0. It prevents an abandoned request that
+            arrives late from overwriting a newer commit.
+        committer_id: The owner of the sequence numbers if there is no `member_id`, or "".
     """
 
     group_id: str
     member_id: str
     member_epoch: int
     offsets: list[CommittedOffset]
-    number: int = 0
+    sequence: int = 0
     committer_id: str = ""
 
 
 class OffsetCommitResponse(msgspec.Struct, array_like=True):
-    """Attributes: errors, messages: beside the request's offsets; "": it is committed, else PartitionNotOwned, ..."""
+    """Has an error code and a message for each offset of the request."""
 
-    errors: list[str]
+    errors: list[int]
     messages: list[str]
 
 
 class OffsetFetchRequest(msgspec.Struct, array_like=True):
-    """Attributes: partitions: None: all that are committed. member_id: "" for who is none."""
+    """Reads committed offsets.
+
+    Attributes:
+        partitions: The partitions to read, or None for all that have a committed offset.
+        member_id: A member that must still belong to the group, or "".
+    """
 
     group_id: str
     partitions: list[GroupPartition] | None
@@ -143,17 +200,22 @@ class OffsetFetchRequest(msgspec.Struct, array_like=True):
 
 
 class OffsetFetchResponse(msgspec.Struct, array_like=True):
-    offsets: list[CommittedOffset]  # beside the request's partitions
+    """Has one offset for each requested partition."""
+
+    offsets: list[CommittedOffset]
+
+
+# Administration
 
 
 class ListGroupsRequest(msgspec.Struct, array_like=True):
-    """The groups of one shard, or of all shards that this coordinator serves (-1)."""
+    """Lists the groups of one shard."""
 
-    shard: int = -1
+    shard: int
 
 
 class GroupListing(msgspec.Struct, array_like=True):
-    """Attributes: state: "Empty", "Assigning", "Reconciling", "Stable"."""
+    """Summarizes a group. The state is "Empty", "Assigning", "Reconciling" or "Stable"."""
 
     group_id: str
     state: str
@@ -166,14 +228,20 @@ class ListGroupsResponse(msgspec.Struct, array_like=True):
 
 
 class DescribeGroupRequest(msgspec.Struct, array_like=True):
+    """Describes a group. The error is `GroupNotFound` if it does not exist."""
+
     group_id: str
 
 
 class MemberDescription(msgspec.Struct, array_like=True):
-    """A member. holds: what it may read now; revoking: asked back and not yet given; target: what it will have.
+    """Describes a member.
 
     Attributes:
-        heard_ms: since its last heartbeat. behind_ms: since it was asked to give up what it still holds, or 0.
+        assigned: The partitions that the member may consume.
+        revoking: The revoked partitions that the member has not released yet.
+        target: The member's target assignment.
+        since_heartbeat_ms: The time since the member's last heartbeat.
+        revoking_ms: The time for which `revoking` has not been empty, or 0.
     """
 
     member_id: str
@@ -182,65 +250,40 @@ class MemberDescription(msgspec.Struct, array_like=True):
     client_id: str
     member_epoch: int
     topics: list[str]
-    holds: list[AssignedTopic]
+    assigned: list[AssignedTopic]
     revoking: list[AssignedTopic]
     target: list[AssignedTopic]
-    heard_ms: int
-    behind_ms: int
+    since_heartbeat_ms: int
+    revoking_ms: int
     session_timeout_ms: int
 
 
 class DescribeGroupResponse(msgspec.Struct, array_like=True):
-    """A group that nobody ever heard of is `GroupNotFound`."""
+    """Describes a group. `coordinator` is the id of the broker that serves it."""
 
     group_id: str
     state: str
     group_epoch: int
     assignor: str
-    coordinator: int  # broker id
+    coordinator: int
     coordinator_epoch: int
     members: list[MemberDescription]
     offsets: list[CommittedOffset]
 
 
 class DeleteGroupRequest(msgspec.Struct, array_like=True):
-    """Attributes: partitions: None: the group and all it has (GroupNotEmpty while it has members), else these offsets
-    (GroupNotEmpty while a member is subscribed to their topic)."""
+    """Deletes an empty group, or offsets of topics that no member subscribes to. Otherwise fails with `GroupNotEmpty`.
+
+    Attributes:
+        partitions: The partitions whose offsets to delete, or None to delete the whole group.
+    """
 
     group_id: str
     partitions: list[GroupPartition] | None = None
 
 
-# --- action of any broker ------------------------------------------------------------------------------------------
-
-
-class FindGroupCoordinator(msgspec.Struct, array_like=True):
-    """Who serves this group? The topic of groups is created when it is asked for the first time.
-
-    Attributes:
-        known: the `leader_epoch` of the answer with which the asker had no luck: another one is waited for shortly; -1:
-            none.
-        shard: who serves this one, whatever the group: for who wants all of them; -1: the group's.
-    """
-
-    group_id: str
-    known: int = -1
-    shard: int = -1
-
-
-class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
-    """Attributes: shard: partition of `__consumer_offsets`. Nobody at the moment: `GroupCoordinatorNotAvailable`."""
-
-    shard: int
-    broker_id: int
-    host: str
-    port: int
-    incarnation: str
-    leader_epoch: int
-
-
-FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinator, GroupCoordinatorAddress)
-GROUP_HEARTBEAT = Api(10_301, "GroupHeartbeat", GroupHeartbeat, GroupHeartbeatResponse)
+FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinatorRequest, GroupCoordinatorAddress)
+GROUP_HEARTBEAT = Api(10_301, "GroupHeartbeat", GroupHeartbeatRequest, GroupHeartbeatResponse)
 OFFSET_COMMIT = Api(10_302, "OffsetCommit", OffsetCommitRequest, OffsetCommitResponse)
 OFFSET_FETCH = Api(10_303, "OffsetFetch", OffsetFetchRequest, OffsetFetchResponse)
 LIST_GROUPS = Api(10_304, "ListGroups", ListGroupsRequest, ListGroupsResponse)

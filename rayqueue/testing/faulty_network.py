@@ -35,24 +35,6 @@ CLIENT = Node("client", 0)
 # Returns whether the link between two nodes is cut. It is called with both orders of the nodes.
 Cut = Callable[[Node, Node], bool]
 
-# LEGACY: only the threaded actors of version 0.1 need `running_as` and the wrapper of `Thread.start`.
-_thread_nodes: weakref.WeakKeyDictionary[threading.Thread, Node] = weakref.WeakKeyDictionary()
-
-
-def _current_node() -> Node:
-    return _thread_nodes.get(threading.current_thread(), CLIENT)
-
-
-@contextmanager
-def running_as(node: Node) -> Iterator[None]:
-    """Attributes the threads and connections that the block creates to `node`."""
-    thread, previous = threading.current_thread(), _current_node()
-    _thread_nodes[thread] = node
-    try:
-        yield
-    finally:
-        _thread_nodes[thread] = previous
-
 
 class _Link(NamedTuple):
     """The ends of an open connection, and a thread-safe function that breaks the connection."""
@@ -172,20 +154,13 @@ class _ClientInterceptor:
 
         def connect(client: BlockingClient, *args: Any, **kwargs: Any) -> BlockingConnection:
             for network in self._networks:
-                network.check_link(_current_node(), client.port)
+                network.check_link(CLIENT, client.port)
             connection = real_connect(client, *args, **kwargs)
             for network in self._networks:
-                network.track(connection, _current_node(), client.port, BlockingConnection.abort)
+                network.track(connection, CLIENT, client.port, BlockingConnection.abort)
             return connection
 
         self._patches.enter_context(mock.patch.object(BlockingClient, "connect", connect))
-        real_start = threading.Thread.start
-
-        def start(thread: threading.Thread) -> None:
-            _thread_nodes[thread] = _current_node()
-            real_start(thread)
-
-        self._patches.enter_context(mock.patch.object(threading.Thread, "start", start))
 
 
 _client_interceptor = _ClientInterceptor()

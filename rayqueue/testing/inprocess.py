@@ -34,7 +34,7 @@ from rayqueue.storage import inspection
 from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
-from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node, running_as
+from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node
 from rayqueue.testing.waiting import POLL_INTERVAL_S
 
 HOST = "127.0.0.1"
@@ -397,7 +397,7 @@ class InProcessCluster:
 
     def _launch_group_coordinator(self, options: BrokerOptions) -> None:
         broker_id = options.broker_id
-        with self._starting, running_as(Node("broker", broker_id)):
+        with self._starting:
             if (broker_id, GROUP_COORDINATOR_SLOT) not in self._stopped and broker_id not in self._groups:
                 self._groups[broker_id] = GroupCoordinator(options, connector_factory=self._broker_connector(broker_id))
 

@@ -14,7 +14,7 @@ from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, query_offsets, try_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.groups import NO_OFFSET, CommittedOffset, DescribeGroupResponse, places
+from rayqueue.protocol.groups import NO_OFFSET, CommittedOffset, DescribeGroupResponse, assigned_partitions
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 
 LOGS_TIMEOUT_S = 3.0  # a leader that is away holds up a description no longer; what is missing is then said
@@ -26,7 +26,9 @@ def describe_offsets(client: ClusterClient, told: DescribeGroupResponse, timeout
     """Describe every partition of the topics that the group subscribes to, owns or has committed offsets in."""
     topics: dict[bytes, TopicInfo] = {topic.topic_id: topic for topic in client.metadata().topics}
     committed = {(topics[c.topic_id].name, c.partition): c for c in told.offsets if c.topic_id in topics}
-    owners = {tp: m.member_id for m in told.members for held in (m.revoking, m.holds) for tp in places(held)}
+    owners = {
+        tp: m.member_id for m in told.members for held in (m.revoking, m.assigned) for tp in assigned_partitions(held)
+    }
     names = {name for member in told.members for name in member.topics} | {name for name, _ in (*committed, *owners)}
     wanted = sorted((t.name, p.partition) for t in topics.values() if t.name in names for p in t.partitions)
     answers = try_leaders(client, [Question(*tp) for tp in wanted], ask_logs, min(LOGS_TIMEOUT_S, timeout_s))

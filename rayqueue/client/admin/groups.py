@@ -13,7 +13,7 @@ from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound, from_wire
+from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound, from_code
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.groups import (
     DELETE_GROUP,
@@ -26,13 +26,13 @@ from rayqueue.protocol.groups import (
     DeleteGroupRequest,
     DescribeGroupRequest,
     DescribeGroupResponse,
-    FindGroupCoordinator,
+    FindGroupCoordinatorRequest,
     GroupListing,
     GroupPartition,
     ListGroupsRequest,
     MemberDescription,
     OffsetCommitRequest,
-    places,
+    assigned_partitions,
 )
 from rayqueue.types import TopicPartition
 
@@ -137,7 +137,7 @@ class AdminGroups:
         found: list[GroupListing] = []
         topics = self._client.refresh([GROUPS_TOPIC], timeout_s=left_s).topics
         for shard in range(len(topics[0].partitions) if topics else 0):  # without the topic there was never a group
-            one = self._client.call_broker(FIND_GROUP_COORDINATOR, FindGroupCoordinator("", shard=shard), left_s)
+            one = self._client.call_broker(FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest("", shard=shard), left_s)
             channel = self._client.channel(one.host, one.port)
             found += channel.call(LIST_GROUPS, ListGroupsRequest(shard), left_s).groups
         return found
@@ -157,7 +157,7 @@ class AdminGroups:
         response = self._ask_group(group, OFFSET_COMMIT, request)
         for error, message in zip(response.errors, response.messages, strict=True):
             if error:
-                raise from_wire(error, message)
+                raise from_code(error, message)
 
     def _ask_group(self, group: str, api: Api[Any, Any], request: Any) -> Any:
         if not text_of(group, "a group's id"):
@@ -171,7 +171,7 @@ class AdminGroups:
 
 def _member(told: MemberDescription) -> GroupMember:
     def named(assigned: list[AssignedTopic]) -> list[TopicPartition]:
-        return [TopicPartition(*tp) for tp in sorted(places(assigned))]
+        return [TopicPartition(*tp) for tp in sorted(assigned_partitions(assigned))]
 
     return GroupMember(
         told.member_id,
@@ -180,9 +180,9 @@ def _member(told: MemberDescription) -> GroupMember:
         told.host,
         told.member_epoch,
         told.topics,
-        named(told.holds),
+        named(told.assigned),
         named(told.revoking),
         named(told.target),
-        told.heard_ms / 1000,
-        told.behind_ms / 1000,
+        told.since_heartbeat_ms / 1000,
+        told.revoking_ms / 1000,
     )

@@ -16,7 +16,7 @@ from rayqueue.errors import (
 )
 from rayqueue.net.blocking import BlockingConnection
 from rayqueue.protocol.api import Api
-from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinator, GroupCoordinatorAddress
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupCoordinatorAddress
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ def find_coordinator(client: ClusterClient, group_id: str, known: int, timeout_s
         GroupCoordinatorNotAvailable: nobody, for all of the time.
         RayQueueError: as `ClusterClient.call_broker`.
     """
-    request = FindGroupCoordinator(group_id, known)
+    request = FindGroupCoordinatorRequest(group_id, known)
     return client.call_broker(FIND_GROUP_COORDINATOR, request, timeout_s)
 
 

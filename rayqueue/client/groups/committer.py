@@ -14,7 +14,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from typing import NamedTuple
 
 from rayqueue.client.groups.calls import CoordinatorCalls
-from rayqueue.errors import RayQueueError, RequestTimeout, from_wire
+from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.protocol.groups import (
     OFFSET_COMMIT,
     OFFSET_FETCH,
@@ -130,7 +130,7 @@ class Committer:
         response = self._calls.call(OFFSET_COMMIT, request, timeout_s)
         self.on_done([one for one, error in zip(offsets, response.errors, strict=True) if not error])
         return {
-            (one.topic_id, one.partition): from_wire(error, message)
+            (one.topic_id, one.partition): from_code(error, message)
             for one, error, message in zip(offsets, response.errors, response.messages, strict=True)
             if error
         }

@@ -17,7 +17,7 @@ from rayqueue.protocol.groups import (
     DescribeGroupRequest,
     DescribeGroupResponse,
     MemberDescription,
-    places,
+    assigned_partitions,
 )
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 
@@ -182,7 +182,7 @@ class WaitingWatch:
 
 
 def _awaited(mine: MemberDescription) -> set[tuple[str, int]]:
-    return set(places(mine.target)) - set(places(mine.holds))
+    return set(assigned_partitions(mine.target)) - set(assigned_partitions(mine.assigned))
 
 
 def why_nothing(group: DescribeGroupResponse, member_id: str) -> str:
@@ -206,10 +206,10 @@ def why_nothing(group: DescribeGroupResponse, member_id: str) -> str:
 
 
 def _blocks(member: MemberDescription, awaited: set[tuple[str, int]]) -> list[str]:
-    theirs = sorted(awaited & {*places(member.holds), *places(member.revoking)})
+    theirs = sorted(awaited & {*assigned_partitions(member.assigned), *assigned_partitions(member.revoking)})
     if not theirs:
         return []
     names = ", ".join(f"{topic}-{partition}" for topic, partition in theirs[:SHOWN_MAX])
     more = ", ..." if len(theirs) > SHOWN_MAX else ""
-    since = f", asked to give it up {member.behind_ms / 1000:.0f} s ago" if member.behind_ms else ""
+    since = f", asked to give it up {member.revoking_ms / 1000:.0f} s ago" if member.revoking_ms else ""
     return [f"{names}{more} held by member {member.member_id} ({member.client_id} on {member.host}{since})"]

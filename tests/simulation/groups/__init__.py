@@ -1,1 +1,1 @@
-"""Simulated schedules of consumer groups."""
+"""The simulation of consumer groups."""

@@ -1,150 +1,152 @@
-"""What must hold of simulated consumer groups. It judges by the log, which it replays by itself, and by what members
-see and do; not by what a coordinator thinks.
+"""The safety properties of consumer groups.
 
-zombies          who had been replaced before it was asked does not answer
-two owners       a member takes a partition that another one reads, who is a member as far as the log says
-commit           an offset in the log is of the member that holds the partition there
-offset regress   committed offsets only rise; who asks is told no less than was acknowledged before he asked
-acknowledged     what is said to be committed is in the log
-recovery         replaying what is left of the log gives the state, and it is that of who serves the shard
+The checker replays the log itself and observes the consumers. It does not rely on the state of any coordinator.
+
+* A coordinator that was replaced before a request arrived does not answer the request.
+* A member never starts reading a partition that another member is still reading.
+* Each offset in the log was committed by the partition's owner, and committed offsets never decrease.
+* An acknowledged commit is in the log, and no later fetch returns a lower offset.
+* The compacted log, the full log and the serving coordinator all have the same state.
+* A removed member stops reading within its session timeout.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection
+from typing import Any, Protocol
 
-from rayqueue.groups.machine import ShardMachine
-from rayqueue.groups.records import Encoded, Offset, OffsetKey, decode_record
-from rayqueue.groups.state import ShardState
+from rayqueue.errors import NotGroupCoordinator, RayQueueError, StaleMemberEpoch
+from rayqueue.groups.coordinator import GroupCoordinatorShard
+from rayqueue.groups.group import ShardState
+from rayqueue.groups.records import EncodedRecord, OffsetKey, decode_record
 from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
+from rayqueue.testing.simulation.process import Process
+from rayqueue.testing.simulation.scheduler import Scheduler
 
-if TYPE_CHECKING:
-    from tests.simulation.groups.member import SimulatedMember
 
-Where = tuple[str, GroupPartition]  # group id, partition
+class Consumer(Protocol):
+    """The parts of a consumer that the checker observes."""
+
+    name: str
+    group_id: str
+    member_id: str
+    session_timeout_ms: int
+    process: Process
+
+    @property
+    def owned(self) -> Collection[GroupPartition]: ...
+
+
+def generation_of(state: ShardState) -> int:
+    """Returns the generation of the latest owner, or 0."""
+    return state.owner.generation if state.owner else 0
 
 
 class Checker:
-    """See the module.
+    """Asserts the properties.
 
     Attributes:
-        state: the log, replayed. members: all that were ever started.
-        acked: highest offset acknowledged. seen: how often each event, effect and answer occurred.
+        state: The replayed log.
+        consumers: All consumers of the simulation.
+        deleted_topics: The ids of the deleted topics.
+        seen: The number of events and effects of each type.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self.state = ShardState()
-        self.members: list[SimulatedMember] = []
-        self.acked: dict[Where, int] = {}
-        self.forgotten: set[bytes] = set()  # topics that were deleted
-        self.commits = self.takes = self.records = 0
+        self.consumers: list[Consumer] = []
+        self.deleted_topics: set[bytes] = set()
+        self.commits = self.assignments = self.records = 0
         self.seen: Counter[str] = Counter()
+        self._scheduler = scheduler
+        self._acknowledged: dict[tuple[str, GroupPartition], int] = {}
+        self._removed_since_us: dict[str, int] = {}  # By consumer name.
 
-    # --- the log -------------------------------------------------------------------------------------------------
+    # The log and the coordinators
 
-    def appended(self, owner: int, records: list[Encoded]) -> None:
-        """These are committed."""
-        for key, value in records:
-            record = decode_record(key, value)
-            if isinstance(record[0], OffsetKey):
-                self._offset(record[0], record[1])
+    def appended(self, records: list[EncodedRecord]) -> None:
+        for encoded in records:
+            key, value = record = decode_record(*encoded)
+            if isinstance(key, OffsetKey):
+                self._check_offset(key, value)
             self.state.replay(record)
             self.records += 1
         self.state.validate()
-        self._see_who_is_out()
+        self._check_removed_members()
 
-    def _offset(self, key: OffsetKey, value: Any) -> None:
-        group = self.state.groups[key.group_id]
-        partition = GroupPartition(key.topic_id, key.partition)
-        before = group.offsets.get(partition)
+    def _check_offset(self, key: OffsetKey, value: Any) -> None:
+        group, partition = self.state.groups[key.group_id], GroupPartition(key.topic_id, key.partition)
         if value is None:
-            assert key.topic_id in self.forgotten, f"{key} is forgotten, though its topic is there"
-            self.acked.pop((key.group_id, partition), None)
+            assert key.topic_id in self.deleted_topics, f"{key} was deleted, but its topic exists"
+            self._acknowledged.pop((key.group_id, partition), None)
             return
-        assert isinstance(value, Offset)
         self.commits += 1
-        assert group.holders.get(partition) == value.committer_id, f"{value} is not of who holds {partition.partition}"
-        if before is not None:
-            assert value.offset >= before.offset, f"partition {partition.partition} goes back from {before} to {value}"
+        assert group.owners.get(partition) == value.committer_id, f"{value} is not from the owner of {partition}"
+        previous = group.offsets.get(partition)
+        assert previous is None or value.offset >= previous.offset, f"{partition} went back from {previous} to {value}"
 
-    def compacted(self, records: list[Encoded]) -> None:
-        """This is what is left."""
+    def compacted(self, records: list[EncodedRecord]) -> None:
         state = ShardState()
-        for key, value in records:
-            state.replay(decode_record(key, value))
+        for encoded in records:
+            state.replay(decode_record(*encoded))
         state.validate()
-        assert state.content() == self.state.content(), "compaction has changed the state"
+        assert state == self.state, "compaction changed the state"
 
-    def serves(self, machine: ShardMachine) -> None:
-        """All that the present owner has appended is committed."""
-        if machine.state.owner == self.state.owner:
-            assert machine.state.content() == self.state.content(), "the owner's state is not the log's"
+    def check_idle_coordinator(self, shard: GroupCoordinatorShard) -> None:
+        if shard.state.owner == self.state.owner:
+            assert shard.state == self.state, "the coordinator's state differs from the log"
             self.seen["compared"] += 1
 
-    def may_answer(self, number: Callable[[], int], answer: Callable[[Any], None]) -> Callable[[Any], None]:
-        """A broker is asked now: what it may say, if it answers.
+    def responded(self, response: Any, generation: int, generation_at_arrival: int) -> None:
+        """Checks that a response is from the owner at the time of the request's arrival, or from a later one."""
+        if isinstance(response, GroupHeartbeatResponse):
+            is_rejection = response.error in (NotGroupCoordinator.code, StaleMemberEpoch.code)
+        else:
+            is_rejection = isinstance(response, RayQueueError) and response.code == NotGroupCoordinator.code
+        assert is_rejection or generation >= generation_at_arrival, f"fenced generation {generation} sent {response}"
 
-        Args:
-            number: gives the owner's number under which it does; it may have taken over since it was asked.
-        """
-        present = self.state.owner.number if self.state.owner is not None else 0
+    # The consumers
 
-        def check(response: Any) -> None:
-            error = response.error if isinstance(response, GroupHeartbeatResponse) else type(response).__name__
-            refuses = error in ("NotGroupCoordinator", "StaleMemberEpoch")  # or the member has another exchange
-            assert refuses or number() >= present, f"owner {number()} had been replaced, and says {response}"
-            answer(response)
+    def _is_member(self, consumer: Consumer) -> bool:
+        return consumer.member_id in self.state.group_or_empty(consumer.group_id).members
 
-        return check
+    def started_reading(self, consumer: Consumer, partitions: list[GroupPartition]) -> None:
+        self._check_removed_members()
+        if not self._is_member(consumer):
+            return  # It does not know yet that it was removed. Its commits are rejected.
+        owners = self.state.groups[consumer.group_id].owners
+        for partition in partitions:
+            assert owners.get(partition) == consumer.member_id, f"{consumer.name} reads the unassigned {partition}"
+        for other in self.consumers:
+            if other is not consumer and other.group_id == consumer.group_id and self._is_member(other):
+                shared = other.process.alive and set(other.owned) & set(partitions)
+                assert not shared, f"both {consumer.name} and {other.name} read {shared}"
+        self.assignments += len(partitions)
 
-    # --- the members ---------------------------------------------------------------------------------------------
-
-    def takes_over(self, taker: SimulatedMember, partitions: list[GroupPartition]) -> None:
-        """A member begins to read."""
-        self._see_who_is_out()
-        group = self.state.groups.get(taker.group_id)
-        if group is None or taker.member_id not in group.members:
-            return  # it was put out, and does not know yet: nothing that it commits is taken
-        for one in partitions:
-            assert group.holders.get(one) == taker.member_id, f"{taker.name} takes {one}, which it was not given"
-        for other in self.members:
-            if other is taker or other.group_id != taker.group_id or other.member_id not in group.members:
+    def _check_removed_members(self) -> None:
+        now_us = self._scheduler.now_us
+        for consumer in self.consumers:
+            if self._is_member(consumer) or not consumer.process.alive or consumer.process.paused or not consumer.owned:
+                self._removed_since_us.pop(consumer.name, None)
                 continue
-            both = other.machine.held.keys() & set(partitions) if other.process.alive else set()
-            assert not both, f"{taker.name} takes {both}, which {other.name} reads"
-        self.takes += len(partitions)
+            elapsed_ms = (now_us - self._removed_since_us.setdefault(consumer.name, now_us)) // 1000
+            assert elapsed_ms <= 1.1 * consumer.session_timeout_ms, f"{consumer.name} reads {elapsed_ms} ms too long"
 
-    def _see_who_is_out(self) -> None:
-        """Who was put out reads on until it hears of it: if from nobody, then until its own session is over."""
-        for one in self.members:
-            group = self.state.groups.get(one.group_id)
-            there = group is not None and one.member_id in group.members
-            if there or not one.process.alive or one.process.paused or not one.machine.held:
-                one.out_us = None
-            elif one.out_us is None:
-                one.out_us = one.now_us()
-            else:
-                since_ms = (one.now_us() - one.out_us) // 1000
-                assert since_ms <= 1.1 * one.session_timeout_ms, f"{one.name} reads on, though out for {since_ms} ms"
+    def commit_acknowledged(self, group_id: str, offsets: list[CommittedOffset]) -> None:
+        for offset in offsets:
+            if offset.topic_id not in self.deleted_topics:
+                partition = GroupPartition(offset.topic_id, offset.partition)
+                stored = self.state.groups[group_id].offsets.get(partition)
+                assert stored and stored.offset >= offset.offset, f"{offset} is acknowledged, but the log has {stored}"
+                key = group_id, partition
+                self._acknowledged[key] = max(offset.offset, self._acknowledged.get(key, 0))
 
-    def committed(self, group_id: str, offsets: list[CommittedOffset]) -> None:
-        """A member was told that these are."""
-        for one in offsets:
-            if one.topic_id in self.forgotten:
-                continue
-            where = (group_id, GroupPartition(one.topic_id, one.partition))
-            there = self.state.groups[group_id].offsets.get(where[1])
-            assert there is not None and there.offset >= one.offset, f"{one} is acknowledged; in the log is {there}"
-            self.acked[where] = max(one.offset, self.acked.get(where, 0))
+    def acknowledged_offsets(self, group_id: str, partitions: list[GroupPartition]) -> list[int]:
+        """Returns the lowest offsets that a fetch may return if it starts now."""
+        return [self._acknowledged.get((group_id, partition), -1) for partition in partitions]
 
-    def known(self, group_id: str, partitions: list[GroupPartition]) -> list[int]:
-        """What was acknowledged so far: whoever asks from now on must be told no less."""
-        return [self.acked.get((group_id, one), -1) for one in partitions]
-
-    def fetched(self, offsets: list[CommittedOffset], known: list[int]) -> None:
-        """A member was told what is committed; known: as of when it asked."""
-        for one, least in zip(offsets, known, strict=True):
-            if one.topic_id not in self.forgotten:
-                assert one.offset >= least, f"partition {one.partition} is at {one.offset}, was committed at {least}"
+    def fetched(self, offsets: list[CommittedOffset], minimums: list[int]) -> None:
+        for offset, minimum in zip(offsets, minimums, strict=True):
+            if offset.topic_id not in self.deleted_topics:
+                assert offset.offset >= minimum, f"fetched {offset} after a commit of {minimum}"

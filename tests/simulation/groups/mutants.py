@@ -1,114 +1,76 @@
-"""Planted bugs of the groups' core, which the simulation must find."""
+"""Planted bugs in the group coordinator, which the simulation must detect."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from rayqueue.groups import machine, offsets, reconcile
-from rayqueue.groups.events import Append, Effect, Event
-from rayqueue.groups.exchanges import Exchanges
-from rayqueue.groups.machine import ShardMachine
+from msgspec.structs import replace
+
+from rayqueue.groups import offsets
+from rayqueue.groups.coordinator import GroupCoordinatorShard, MemberStreams
+from rayqueue.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.groups.records import Record
-from rayqueue.groups.state import GroupState, Holding
-from rayqueue.protocol.groups import GroupHeartbeat
+from rayqueue.protocol.groups import GroupHeartbeatRequest
 from tests.simulation.planting import Mutants
 
-_reconciled = reconcile.reconciled
+_next_assignment = ConsumerGroup._next_assignment
+_heartbeat = ConsumerGroup.heartbeat
+_flush = GroupCoordinatorShard._flush
+_unload = GroupCoordinatorShard._unload
 
 
-def assign_what_is_held(group: GroupState, member_id: str, epoch: int) -> Holding | None:
-    """Members are given what they are to have, whoever still holds it. (The log's own checks see to the rest.)"""
-    holders, group.holders = group.holders, {}
+def assign_owned_partitions(group: ConsumerGroup, member_id: str, epoch: int) -> MemberAssignment | None:
+    owners, group.owners = group.owners, {}
     try:
-        return _reconciled(group, member_id, epoch)
+        return _next_assignment(group, member_id, epoch)
     finally:
-        group.holders = holders
+        group.owners = owners
 
 
-def take_any_order(group: GroupState, request: Any, one: Any) -> bool:
-    """A commit that comes after a later one is taken."""
-    return False
+def trust_outdated_owned(group: ConsumerGroup, request: GroupHeartbeatRequest) -> list[Record]:
+    """Treats a heartbeat from an older epoch as if the member had seen its current assignment."""
+    if request.member_id in group.current:
+        request = replace(request, member_epoch=group.current[request.member_id].member_epoch)
+    return _heartbeat(group, request)
 
 
-_step = ShardMachine.step
+def _send_new_responses(shard: GroupCoordinatorShard) -> None:
+    queue = shard._deferred._queue
+    responses: list[Any] = []
+    while queue and queue[-1][0] > shard._deferred.issued:
+        responses.append(queue.pop()[1])
+    shard._effects += reversed(responses)
 
 
-def answer_at_once(self: ShardMachine, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
-    """Answers leave when they are decided."""
-    effects = _step(self, event, now_ms, wall_ms)
-    waiting = [answer for _, answer in self._answers._waiting] + self._answers._next
-    self._answers._waiting.clear()
-    self._answers._next.clear()
-    return effects + waiting
+def respond_before_commit(shard: GroupCoordinatorShard) -> None:
+    _send_new_responses(shard)
+    _flush(shard)
 
 
-def answer_reads_at_once(self: ShardMachine, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
-    """What changes nothing is answered without a round: a zombie does, too."""
-    effects = _step(self, event, now_ms, wall_ms)
-    barriers = [
-        one for one in effects if isinstance(one, Append) and one.records[0][1] is None and len(one.records) == 1
-    ]
-    if not barriers and any(isinstance(one, Append) for one in effects):
-        return effects
-    number = barriers[0].number if barriers else self._answers.issued + 1
-    now = [answer for n, answer in self._answers._waiting if n == number] + self._answers._next
-    self._answers._next.clear()
-    left = [(n, answer) for n, answer in self._answers._waiting if n != number]
-    self._answers._waiting.clear()
-    self._answers._waiting.extend(left)
-    return effects + now
+def respond_without_barrier(shard: GroupCoordinatorShard) -> None:
+    """Answers immediately if nothing needs to be written, which a zombie coordinator can do too."""
+    if not shard._records:
+        _send_new_responses(shard)
+    _flush(shard)
 
 
-class _Anything(dict[Any, int]):
-    """Has whatever is asked for, since ever."""
-
-    def get(self, key: Any, default: Any = None) -> int:
-        return 0
-
-
-_holding = offsets._holding
-
-
-def take_any_epoch(group: Any, request: Any) -> Holding | None:
-    """Commits of members are taken for all partitions, under whatever epoch."""
-    holding = _holding(group, request)
-    return holding and Holding(holding.member_epoch, _Anything(), {})
-
-
-_stay = machine.stay
-
-
-def take_any_ack(group: GroupState, said: GroupHeartbeat, member: Any) -> list[Record]:
-    """What a member says it holds counts, whichever assignment it knew of."""
-    said.member_epoch = group.current[said.member_id].member_epoch
-    return _stay(group, said, member)
-
-
-_drop = ShardMachine._drop
-
-
-def keep_state(self: ShardMachine, effects: list[Effect]) -> None:
-    """After an append that failed the state is kept, though it is ahead of the log."""
-    state = self._around.state
-    _drop(self, effects)
-    self._around.state = state
-
-
-def never_void(self: Exchanges, member: tuple[str, str], exchange: int) -> bool:
-    """What comes late by an exchange that a member has given up counts."""
-    return False
+def keep_state(shard: GroupCoordinatorShard) -> None:
+    state = shard.state
+    _unload(shard)
+    shard.state = state
 
 
 MUTANTS: Mutants = {
-    "assigned before the old owner let go": (reconcile, "reconciled", assign_what_is_held),
-    "offsets committed out of order": (offsets, "_came_late", take_any_order),
-    "answer before the append": (ShardMachine, "step", answer_at_once),
-    "a zombie owner answers": (ShardMachine, "step", answer_reads_at_once),
-    "no epoch check on a commit": (offsets, "_holding", take_any_epoch),
-    "state kept after a failed append": (ShardMachine, "_drop", keep_state),
-    "an ack of an older assignment": (machine, "stay", take_any_ack),
-    "late joins by an old exchange": (Exchanges, "is_void", never_void),
+    "assignment before the release": (ConsumerGroup, "_next_assignment", assign_owned_partitions),
+    "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
+    "response before the commit": (GroupCoordinatorShard, "_flush", respond_before_commit),
+    "a zombie coordinator responds": (GroupCoordinatorShard, "_flush", respond_without_barrier),
+    "no ownership check on a commit": (offsets, "_check_ownership", lambda *_: None),
+    "state kept after a failed append": (GroupCoordinatorShard, "_unload", keep_state),
+    "release from an older epoch": (ConsumerGroup, "heartbeat", trust_outdated_owned),
+    "heartbeats of a replaced stream": (MemberStreams, "is_stale", lambda *_: False),
 }
 
-# Seldom found here: two hand-overs must fall into the second in which something is late. Unit tests show them.
-RARE = ("an ack of an older assignment", "late joins by an old exchange")
+# The simulation rarely finds these, because two rebalances must happen while one heartbeat is delayed. The unit tests
+# of the membership cover them.
+RARE = ("release from an older epoch", "heartbeats of a replaced stream")

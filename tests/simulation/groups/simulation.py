@@ -1,149 +1,389 @@
-"""Simulated consumer groups: three brokers, one shard, members under faults, then left in peace, when they must settle.
+"""Runs consumer groups on one shard under random faults.
 
-safety    faults, members that come and go, read and commit; every invariant after every event
-liveness  all faults healed: one owner serves, every member holds what it is to have, every partition is read, and
-          commits go on, in time; then nothing moves any more
+In the first phase, faults are injected while the consumers read and commit, and the checker verifies safety. In the
+second phase, all faults are healed. The groups must then become stable, cover all partitions and continue to commit.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from rayqueue.groups.state import GroupState
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.testing.simulation.nemesis import Nemesis
-from tests.simulation.groups.faults import Faults, come_back, restart
-from tests.simulation.groups.member import SimulatedMember
-from tests.simulation.groups.world import World
+from rayqueue.groups.group import ConsumerGroup
+from rayqueue.testing.simulation.nemesis import Injected, Nemesis
+from rayqueue.testing.simulation.process import Process
+from tests.simulation.groups.checker import generation_of
+from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator
+from tests.simulation.groups.consumer import SimulatedConsumer
 from tests.simulation.result import Result, problem_of
 
-COMMITS = 60
-FAULTS = 8
-KINDS = 9
-SAFETY_US_MAX = 300_000_000
-LIVENESS_US_MAX = 40_000_000
-CALM_US = 3_000_000
+MIN_COMMITS = 60
+MIN_FAULTS = 8
+# Each run uses a subset of the fault kinds, because that makes combinations of two kinds more likely.
+FAULT_KINDS_PER_RUN = 9
+MAX_CONSUMERS = 7
+SAFETY_PHASE_US = 300_000_000
+LIVENESS_PHASE_US = 40_000_000
+STABLE_US = 3_000_000
+SLOW_METADATA_US = 5_000_000
 
 
 class Simulation:
     """One run.
 
     Args:
-        kinds: of faults; by default some are drawn: a few kinds meet more often than all of them would.
+        seed: Determines everything that happens.
+        trace: Whether to record the events.
+        kinds: The names of the faults to inject. The default is a random subset.
     """
 
     def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = ()) -> None:
-        self.seed = seed
-        world = self.world = World(seed, trace)
-        faults = Faults(world).all()
-        chosen = list(kinds) or world.random.sample(list(faults), KINDS)
-        self.nemesis = Nemesis(
-            world.scheduler, world.random, world.trace, {name: faults[name] for name in chosen}, 1_500_000, 5_000_000
-        )
+        self._seed = seed
+        cluster = self._cluster = Cluster(seed, trace)
+        random, self._checker = cluster.random, cluster.checker
+        for name in ("t0", "t1", "t2")[: random.randint(1, 3)]:
+            cluster.add_partitions(name, random.randint(2, 6))
+        self._consumers: list[SimulatedConsumer] = []
+        for number in range(random.randint(2, 5)):
+            topics = _random_subscription(cluster, 0.7)
+            instance_id = f"static{number}" if random.random() < 0.25 else ""
+            group_id = "g" if random.random() < 0.8 else "h"
+            self._consumers.append(SimulatedConsumer(cluster, f"m{number}", group_id, topics, instance_id))
+        faults = Faults(cluster, self._consumers).by_name()
+        selected = {name: faults[name] for name in kinds or random.sample(list(faults), FAULT_KINDS_PER_RUN)}
+        self._nemesis = Nemesis(cluster.scheduler, random, cluster.trace, selected, 1_500_000, 5_000_000)
 
     def run(self) -> Result:
-        """Both phases; never raises for what the simulated code does wrong."""
-        world = self.world
-        problem = problem_of(world.trace, self._safety, self._liveness)
-        owner = world.checker.state.owner
-        counts = {
-            "commits": world.checker.commits,
-            "partitions taken": world.checker.takes,
-            "records": world.checker.records,
-            "owners": owner.number if owner is not None else 0,
-        }
+        """Runs both phases. A violation is reported in the result."""
+        cluster, checker = self._cluster, self._checker
+        problem = problem_of(cluster.trace, self._check_safety, self._check_liveness)
         return Result(
             simulation="groups",
-            seed=self.seed,
+            seed=self._seed,
             problem=problem,
-            counts=counts,
-            faults=self.nemesis.in_effect,
-            events=world.scheduler.steps,
-            virtual_s=world.scheduler.now_us / 1e6,
-            trace=world.trace.lines,
-            seen=world.checker.seen,
+            counts={
+                "commits": checker.commits,
+                "assignments": checker.assignments,
+                "records": checker.records,
+                "generations": generation_of(checker.state),
+            },
+            faults=self._nemesis.in_effect,
+            events=cluster.scheduler.steps,
+            virtual_s=cluster.scheduler.now_us / 1e6,
+            trace=cluster.trace.lines,
+            seen=checker.seen,
         )
 
-    def _safety(self) -> None:
-        self.nemesis.start()
-        enough = self.world.scheduler.run(SAFETY_US_MAX, self._enough)
-        assert enough, f"{self.world.checker.commits} commits, {len(self.nemesis.in_effect)} faults in all that time"
+    def _check_safety(self) -> None:
+        checker, nemesis = self._checker, self._nemesis
+        nemesis.start()
+        completed = self._cluster.scheduler.run(
+            SAFETY_PHASE_US, lambda: len(nemesis.in_effect) >= MIN_FAULTS and checker.commits >= MIN_COMMITS
+        )
+        assert completed, f"only {checker.commits} commits and {len(nemesis.in_effect)} faults"
 
-    def _enough(self) -> bool:
-        return len(self.nemesis.in_effect) >= FAULTS and self.world.checker.commits >= COMMITS
-
-    def _liveness(self) -> None:
-        world = self.world
-        world.trace.add("peace", "all faults are healed")
-        self.nemesis.heal()
-        for owner in world.owners.values():
-            restart(owner)
-        for member in world.members.values():
-            come_back(member)
-        world.lead(world.log.leader)
-        until_us = world.scheduler.now_us + LIVENESS_US_MAX
+    def _check_liveness(self) -> None:
+        cluster, checker, scheduler = self._cluster, self._checker, self._cluster.scheduler
+        cluster.trace.add("nemesis", "heals all faults")
+        self._nemesis.heal()
+        _restart(*cluster.coordinators.values(), *self._consumers)
+        cluster.elect(cluster.partition.leader)
+        deadline_us = scheduler.now_us + LIVENESS_PHASE_US
         epochs: dict[str, int] = {}
-        while self._unsettled() or self._epochs() != epochs:  # what began before (a session that runs out) may show yet
-            assert world.scheduler.run(until_us, self._is_settled), f"not settled: {self._unsettled()}"
-            epochs = self._epochs()
-            world.scheduler.run(world.scheduler.now_us + CALM_US)
-        for group in world.checker.state.groups.values():
+        # A session of the first phase can still expire, so the group epochs must stay the same for a while.
+        while self._instability() or self._group_epochs() != epochs:
+            assert scheduler.run(deadline_us, lambda: not self._instability()), self._instability()
+            epochs = self._group_epochs()
+            scheduler.run(scheduler.now_us + STABLE_US)
+        for group in checker.state.groups.values():
             self._check_assignor(group)
-        if not any(member.machine.held for member in world.members.values()):
-            return  # the topics that they want are deleted
-        commits = world.checker.commits
-        assert world.scheduler.run(until_us, lambda: world.checker.commits > commits + 10), "commits do not go on"
+        if any(consumer.owned for consumer in self._consumers):  # Otherwise all subscribed topics were deleted.
+            commits = checker.commits
+            assert scheduler.run(deadline_us, lambda: checker.commits > commits + 10), "commits have stopped"
 
-    def _is_settled(self) -> bool:
-        return not self._unsettled()
+    def _instability(self) -> str:
+        """Returns the reason why the groups are not stable yet, or ""."""
+        cluster, state = self._cluster, self._checker.state
+        if not cluster.coordinators[cluster.partition.leader].shard.is_loaded:
+            return "the shard is not loaded"
+        active = [consumer for consumer in self._consumers if consumer.machine.error is None]  # Others are fenced.
+        for group_id in sorted({consumer.group_id for consumer in active}):
+            group = state.group_or_empty(group_id)
+            expected = {consumer.member_id for consumer in active if consumer.group_id == group_id}
+            if group.members.keys() != expected:
+                return f"group {group_id} has the members {sorted(group.members)} instead of {sorted(expected)}"
+            if group.state != "Stable":
+                return f"group {group_id} is {group.state}"
+            if group.target_owners.keys() != group.subscribed_partitions(cluster.topics):
+                return f"group {group_id} does not cover its partitions"
+        return next((f"{consumer.name} is behind" for consumer in active if not self._is_reconciled(consumer)), "")
 
-    def _unsettled(self) -> str:
-        """What is still missing."""
-        world = self.world
-        if not world.owners[world.log.leader].machine.is_serving:
-            return "nobody serves"
-        there: dict[str, set[str]] = {}
-        for member in world.members.values():
-            if member.machine.error is None:
-                there.setdefault(member.group_id, set()).add(member.member_id)
-        for group_id, members in there.items():
-            group = world.checker.state.groups.get(group_id)
-            if group is None or group.members.keys() != members:
-                return f"members of {group_id} are {group and sorted(group.members)}, not {sorted(members)}"
-            if group.is_assigning or group.name_of_state != "Stable":
-                return f"{group_id} is {group.name_of_state}"
-            if group.wanted.keys() != self._partitions(group):
-                return f"partitions of {group_id} lie idle"
-        return next((f"{m.name} is behind" for m in world.members.values() if not self._holds_its(m)), "")
-
-    def _partitions(self, group: GroupState) -> set[GroupPartition]:
-        topics = self.world.topics
-        names = {name for member in group.members.values() for name in member.topics if name in topics}
-        return {GroupPartition(topics[name].topic_id, n) for name in names for n in range(len(topics[name].replicas))}
-
-    def _holds_its(self, member: SimulatedMember) -> bool:
-        """Whether it reads just what the log says it holds, and knows where."""
-        machine = member.machine
-        if machine.error is not None:
-            return True  # another has its instance id
-        group = self.world.checker.state.groups[member.group_id]
-        holding, held = group.current[member.member_id], machine.held.keys()
+    def _is_reconciled(self, consumer: SimulatedConsumer) -> bool:
+        group = self._checker.state.groups[consumer.group_id]
+        current = group.current[consumer.member_id]
         return (
-            machine.epoch == holding.member_epoch
-            and machine.topics == set(group.members[member.member_id].topics)
-            and held == holding.assigned.keys() == member.positions.keys()
-            and None not in member.positions.values()
+            consumer.machine.epoch == current.member_epoch
+            and consumer.machine.topics == set(group.members[consumer.member_id].topics)
+            and consumer.owned == current.assigned.keys() == consumer.positions.keys()
+            and None not in consumer.positions.values()
         )
 
-    def _epochs(self) -> dict[str, int]:
-        return {group_id: group.record.epoch for group_id, group in self.world.checker.state.groups.items()}
+    def _group_epochs(self) -> dict[str, int]:
+        return {group_id: group.metadata.epoch for group_id, group in self._checker.state.groups.items()}
 
-    def _check_assignor(self, group: GroupState) -> None:
-        """It is one that most members want; with `uniform` and equal subscriptions, counts differ by one at most."""
-        members = [one for one in self.world.members.values() if one.member_id in group.members]
-        votes = Counter(one.assignor for one in members)
-        assert not votes or votes[group.record.assignor] == max(votes.values()), f"{group.record} in spite of {votes}"
-        if group.record.assignor == "uniform" and len({tuple(member.topics) for member in group.members.values()}) == 1:
+    def _check_assignor(self, group: ConsumerGroup) -> None:
+        assignor = group.metadata.assignor
+        votes = Counter(consumer.assignor for consumer in self._consumers if consumer.member_id in group.members)
+        assert votes[assignor] == max(votes.values(), default=0), f"{assignor} is active despite {votes}"
+        if assignor == "uniform" and len({tuple(member.topics) for member in group.members.values()}) == 1:
             counts = [len(target) for target in group.target.values()]
-            assert max(counts) - min(counts) <= 1, f"{group.group_id} is not balanced: {counts}"
+            assert max(counts) - min(counts) <= 1, f"group {group.group_id} is not balanced: {counts}"
+
+
+class Faults:
+    """The faults. Each method injects one, or returns None if it does not apply at the moment."""
+
+    def __init__(self, cluster: Cluster, consumers: list[SimulatedConsumer]) -> None:
+        self._cluster, self._random, self._consumers = cluster, cluster.random, consumers
+
+    def by_name(self) -> dict[str, Callable[[], Injected | None]]:
+        return {
+            "kill coordinator": self.kill_coordinator,
+            "pause coordinator": self.pause_coordinator,
+            "move leader": self.move_leader,
+            "zombie coordinator": self.zombie_coordinator,
+            "kill all coordinators": self.kill_all_coordinators,
+            "failing appends": self.failing_appends,
+            "compaction": self.compaction,
+            "kill consumer": self.kill_consumer,
+            "pause consumer": self.pause_consumer,
+            "leave": self.leave,
+            "add consumer": self.add_consumer,
+            "subscribe": self.subscribe,
+            "change topics": self.change_topics,
+            "reset streams": self.reset_streams,
+            "stall streams": self.stall_streams,
+            "black hole": self.black_hole,
+            "lossy network": self.lossy_network,
+            "slow network": self.slow_network,
+            "clock drift": self.clock_drift,
+            "wall clock step": self.wall_clock_step,
+        }
+
+    # Coordinators
+
+    def _pick_coordinator(self) -> Coordinator | None:
+        """Returns a running coordinator, which is usually the leader."""
+        coordinators = list(self._cluster.coordinators.values())
+        if self._random.random() < 0.7:
+            coordinators = [self._cluster.coordinators[self._cluster.partition.leader]]
+        running = [coordinator for coordinator in coordinators if coordinator.is_running]
+        return self._random.choice(running) if running else None
+
+    def kill_coordinator(self) -> Injected | None:
+        if (coordinator := self._pick_coordinator()) is None:
+            return None
+        coordinator.kill()
+        if self._random.random() < 0.5:
+            self.move_leader()
+        return Injected(f"kill coordinator {coordinator.broker_id}", lambda: _restart(coordinator), lambda: "killed")
+
+    def kill_all_coordinators(self) -> Injected | None:
+        alive = [coordinator for coordinator in self._cluster.coordinators.values() if coordinator.process.alive]
+        if len(alive) < 2 or self._random.random() < 0.5:
+            return None
+        for coordinator in alive:
+            coordinator.kill()
+        return Injected("kill all coordinators", lambda: _restart(*alive), lambda: f"{len(alive)} killed")
+
+    def pause_coordinator(self) -> Injected | None:
+        if (coordinator := self._pick_coordinator()) is None:
+            return None
+        injected = _pause(f"coordinator {coordinator.broker_id}", coordinator.process)
+        if self._random.random() < 0.5:
+            self.move_leader()
+        return injected
+
+    def move_leader(self) -> Injected:
+        """Starts a new leader epoch, possibly with the same leader."""
+        coordinators = self._cluster.coordinators
+        alive = [broker_id for broker_id in BROKER_IDS if coordinators[broker_id].process.alive]
+        self._cluster.elect(leader := self._random.choice(alive or BROKER_IDS))
+        return _event(f"elect broker {leader}")
+
+    def zombie_coordinator(self) -> Injected | None:
+        """Elects another leader, while the previous one receives neither the metadata nor any append error."""
+        cluster = self._cluster
+        zombie, usual_delay_us = cluster.partition.leader, cluster.metadata_delay_us
+        others = [other for other in BROKER_IDS if other != zombie and cluster.coordinators[other].is_running]
+        if not others or usual_delay_us >= SLOW_METADATA_US:
+            return None
+        cluster.metadata_delay_us = SLOW_METADATA_US
+        cluster.partition.isolated.add(zombie)
+        cluster.elect(self._random.choice(others))
+
+        def heal() -> None:
+            cluster.metadata_delay_us = usual_delay_us
+            cluster.partition.isolated.discard(zombie)
+
+        return Injected(f"coordinator {zombie} is a zombie", heal, lambda: "replaced")
+
+    def failing_appends(self) -> Injected | None:
+        log = self._cluster.partition
+        if log.reject_rate or log.loss_rate or log.delay_rate:
+            return None
+        log.reject_rate, log.loss_rate, log.delay_rate = (self._random.choice((0.0, 0.02, 0.1)) for _ in range(3))
+
+        def heal() -> None:
+            log.reject_rate = log.loss_rate = log.delay_rate = 0.0
+
+        return Injected("failing appends", heal, _increase(lambda: log.faulty_appends, "faulty appends"))
+
+    def compaction(self) -> Injected | None:
+        removed = self._cluster.partition.compact()
+        return _event(f"compaction removes {removed} records") if removed else None
+
+    def clock_drift(self) -> Injected | None:
+        coordinator = self._cluster.coordinators[self._random.choice(BROKER_IDS)]
+        clock, rate = coordinator.clock, coordinator.clock.rate
+        if abs(rate - 1) > 0.1:
+            return None
+        clock.run_at(self._random.choice((0.5, 2.0)))
+        return Injected(f"clock drift on broker {coordinator.broker_id}", lambda: clock.run_at(rate), lambda: "drifted")
+
+    def wall_clock_step(self) -> Injected:
+        broker_id = self._random.choice(BROKER_IDS)
+        step_ms = self._random.choice((-3_600_000, -1_000, 1_000, 3_600_000))
+        self._cluster.coordinators[broker_id].clock.step_wall(step_ms)
+        return _event(f"wall clock of broker {broker_id} steps by {step_ms} ms")
+
+    # Consumers and topics
+
+    def _pick_consumer(self) -> SimulatedConsumer | None:
+        running = [
+            consumer
+            for consumer in self._consumers
+            if consumer.process.alive and not consumer.process.paused and not consumer.is_leaving
+        ]
+        return self._random.choice(running) if running else None
+
+    def kill_consumer(self) -> Injected | None:
+        if (consumer := self._pick_consumer()) is None:
+            return None
+        consumer.kill()
+        return Injected(f"kill {consumer.name}", lambda: _restart(consumer), lambda: "killed")
+
+    def pause_consumer(self) -> Injected | None:
+        consumer = self._pick_consumer()
+        return None if consumer is None else _pause(consumer.name, consumer.process)
+
+    def leave(self) -> Injected | None:
+        if (consumer := self._pick_consumer()) is None:
+            return None
+        consumer.leave()
+
+        def heal() -> None:
+            consumer.kill()
+            consumer.start()
+
+        return Injected(f"{consumer.name} leaves", heal, lambda: "left")
+
+    def add_consumer(self) -> Injected | None:
+        """Adds a consumer, which may replace a static member."""
+        if len(self._consumers) >= MAX_CONSUMERS:
+            return None
+        name, topics = f"m{len(self._consumers)}", _random_subscription(self._cluster, 0.5)
+        static = [(consumer.group_id, consumer.instance_id) for consumer in self._consumers if consumer.instance_id]
+        group_id, instance_id = self._random.choice(static) if static and self._random.random() < 0.5 else ("g", "")
+        self._consumers.append(SimulatedConsumer(self._cluster, name, group_id, topics, instance_id))
+        return _event(f"{name} joins")
+
+    def subscribe(self) -> Injected | None:
+        if (consumer := self._pick_consumer()) is None:
+            return None
+        topics = _random_subscription(self._cluster, 0.5) + (["missing"] if self._random.random() < 0.2 else [])
+        consumer.subscribe(topics)
+        return _event(f"{consumer.name} subscribes to {topics}")
+
+    def change_topics(self) -> Injected:
+        cluster, name = self._cluster, f"t{self._random.randrange(4)}"
+        if name in cluster.topics and self._random.random() < 0.4 and len(cluster.topics) > 1:
+            cluster.delete_topic(name)
+            return _event(f"delete {name}")
+        cluster.add_partitions(name, self._random.randint(1, 3))
+        return _event(f"add partitions to {name}")
+
+    # The network
+
+    def reset_streams(self) -> Injected | None:
+        streams = [consumer.stream for consumer in self._consumers if consumer.stream is not None]
+        for stream in streams:
+            stream.reset()
+        return _event(f"reset {len(streams)} streams") if streams else None
+
+    def stall_streams(self) -> Injected | None:
+        """Delays heartbeats for so long that their members may open new streams."""
+        streams = [consumer.stream for consumer in self._consumers if consumer.stream and self._random.random() < 0.5]
+        for stream in streams:
+            stream.stall(self._random.randrange(100_000, 4_000_000))
+        return _event(f"stall {len(streams)} streams") if streams else None
+
+    def black_hole(self) -> Injected | None:
+        consumer, black_holes = self._pick_consumer(), self._cluster.black_holes
+        if consumer is None or (link := (consumer.name, self._cluster.partition.leader)) in black_holes:
+            return None
+        black_holes.add(link)
+        return Injected(f"black hole {link}", lambda: black_holes.discard(link), lambda: "dropped")
+
+    def lossy_network(self) -> Injected | None:
+        """Loses and duplicates commits, offset fetches and their responses."""
+        network = self._cluster.network
+        if network.loss:
+            return None
+        network.loss, network.duplication = self._random.choice((0.05, 0.2)), self._random.choice((0.0, 0.2))
+
+        def heal() -> None:
+            network.loss = network.duplication = 0.0
+
+        evidence = _increase(lambda: network.lost + network.duplicated, "lost or duplicated messages")
+        return Injected(f"lose {network.loss:.0%} of the messages", heal, evidence)
+
+    def slow_network(self) -> Injected | None:
+        """Delays and reorders commits, offset fetches and their responses."""
+        network = self._cluster.network
+        usual_us = network.delay_us_max
+        if usual_us > 100_000:
+            return None
+        network.delay_us_max = self._random.choice((200_000, 1_500_000))
+
+        def heal() -> None:
+            network.delay_us_max = usual_us
+
+        return Injected("slow network", heal, _increase(lambda: network.sent, "delayed messages"))
+
+
+def _random_subscription(cluster: Cluster, probability_of_all: float) -> list[str]:
+    names, random = list(cluster.topics), cluster.random
+    return names if random.random() < probability_of_all else random.sample(names, random.randint(1, len(names)))
+
+
+def _restart(*nodes: Coordinator | SimulatedConsumer) -> None:
+    for node in nodes:
+        if not node.process.alive:
+            node.start()
+
+
+def _pause(name: str, process: Process) -> Injected:
+    process.pause()
+    return Injected(f"pause {name}", process.resume, _increase(lambda: process.waited, "delayed events"))
+
+
+def _event(description: str) -> Injected:
+    """Returns a fault that has already taken effect and needs no healing."""
+    return Injected(description, lambda: None, lambda: "done")
+
+
+def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
+    """Returns the evidence that a fault took effect, which is empty until the counter increases."""
+    start = counter()
+    return lambda: f"{counter() - start} {unit}" if counter() > start else ""

@@ -1,4 +1,4 @@
-"""A shard with its log, and members, for tests: the machine is validated and its log replayed after each event."""
+"""Drives a `GroupCoordinatorShard` for tests. After each event, it compares the shard's state with its replayed log."""
 
 from __future__ import annotations
 
@@ -6,248 +6,255 @@ from itertools import count
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.groups import events as ev
-from rayqueue.groups.config import GroupConfig
-from rayqueue.groups.machine import ShardMachine
-from rayqueue.groups.records import BarrierKey, Encoded, decode_record, owner_record
-from rayqueue.groups.state import ShardState
+from rayqueue.groups import coordinator as groups
+from rayqueue.groups.assignors import TopicMetadata
+from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.groups.group import ShardState
+from rayqueue.groups.records import BARRIER, EncodedRecord, decode_record, encode_record
 from rayqueue.protocol.groups import (
-    AssignedTopic,
+    JOIN_EPOCH,
+    LEAVE_EPOCH,
     CommittedOffset,
-    GroupHeartbeat,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupPartition,
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
 
-AT_ONCE = GroupConfig(assignment_interval_ms=0)
+OK = 0
 
 
 def topic_id(name: str) -> bytes:
     return name.encode().ljust(16, b".")
 
 
-def facts(*brokers: int, partitions: int = 0, name: str = "") -> ev.TopicFacts:
-    """A topic whose partition i has one replica, on brokers[i]; or with so many partitions, all on broker 1."""
-    replicas = tuple((broker,) for broker in brokers) or ((1,),) * partitions
-    return ev.TopicFacts(topic_id(name), replicas)
+def topic(name: str, brokers: list[int]) -> TopicMetadata:
+    """Returns a topic that has one partition on each of `brokers`."""
+    return TopicMetadata(topic_id(name), tuple((broker,) for broker in brokers))
 
 
-def compacted(log: list[Encoded]) -> list[Encoded]:
-    """The last record of each key, in the order of the log."""
-    last = {key: place for place, (key, _) in enumerate(log)}
-    return [record for place, record in enumerate(log) if last[record[0]] == place]
-
-
-def replayed(log: list[Encoded]) -> ShardState:
+def replay(log: list[EncodedRecord]) -> ShardState:
     state = ShardState()
     for key, value in log:
         state.replay(decode_record(key, value))
     return state
 
 
+def compact(log: list[EncodedRecord]) -> list[EncodedRecord]:
+    latest = {key: index for index, (key, _) in enumerate(log)}
+    return [record for index, record in enumerate(log) if latest[record[0]] == index]
+
+
 class Shard:
-    """One owner of one shard.
+    """A loaded shard with its log.
+
+    Args:
+        topics: The number of partitions of each topic.
+        config: Fields of `GroupCoordinatorConfig`. By default, target assignments are not delayed.
 
     Attributes:
-        log: what was appended. held: whether appends stay under way until `commit`. answers: by call.
-        pushes: (exchange, response) in order. appends: effects, as they came.
+        auto_commit: Whether appends are committed immediately. Otherwise they wait in `in_flight`.
+        responses: The responses by call.
     """
 
-    def __init__(self, config: GroupConfig | None = None, **topics: int) -> None:
-        self.machine = ShardMachine(0, 1, config or AT_ONCE)
+    def __init__(self, topics: dict[str, int], **config: int) -> None:
+        self.machine = GroupCoordinatorShard(1, GroupCoordinatorConfig(**{"assignment_interval_ms": 0, **config}))
         self.now_ms, self.wall_ms = 1_000, 1_700_000_000_000
-        self.log: list[Encoded] = []
-        self.held = False
-        self.under_way: list[int] = []
-        self.appends: list[ev.Append] = []
-        self.answers: dict[int, Any] = {}
-        self.pushes: list[tuple[int, GroupHeartbeatResponse]] = []
+        self.log: list[EncodedRecord] = []
+        self.auto_commit = True
+        self.in_flight: list[int] = []
+        self.appends: list[groups.Append] = []
+        self.responses: dict[int, Any] = {}
+        self.pushes: list[groups.Push] = []
         self.warnings: list[str] = []
-        self.taken_over: list[str] = []
-        self.topics: dict[str, ev.TopicFacts] = {}
-        self.calls, self.exchanges = count(1), count(1)
-        self.owner = self.epoch = 0
-        self.tell_topics(**topics)
-        self.lead()
+        self.streams, self._calls, self._epochs = count(1), count(1), count(1)
+        self.set_topics(topics)
+        self.load()
 
-    # --- what happens --------------------------------------------------------------------------------------------
-
-    def step(self, event: ev.Event) -> list[ev.Effect]:
+    def step(self, event: groups.Event) -> list[groups.Effect]:
         effects = self.machine.step(event, self.now_ms, self.wall_ms)
         self.machine.validate()
         for effect in effects:
             match effect:
-                case ev.Append():
+                case groups.Append():
                     self.appends.append(effect)
                     self.log += effect.records
-                    self.under_way.append(effect.number)
-                case ev.Reply():
-                    self._answer(effect.call, effect.response)
-                case ev.Refuse():
-                    self._answer(effect.call, effect.error)
-                case ev.Push():
-                    self.pushes.append((effect.exchange, effect.response))
-                case ev.Warn():
+                    self.in_flight.append(effect.number)
+                case groups.Respond():
+                    assert effect.call not in self.responses
+                    self.responses[effect.call] = effect.response
+                case groups.Push():
+                    self.pushes.append(effect)
+                case groups.Warn():
                     self.warnings.append(effect.message)
-                case ev.TakeOverAnew():
-                    self.taken_over.append(effect.reason)
-        if self.machine.is_serving:
-            again = self.machine.state.content()
-            assert replayed(self.log).content() == again == replayed(compacted(self.log)).content()
-        if not self.held:
-            self.commit()
+        if self.machine.is_loaded:
+            assert replay(self.log) == self.machine.state == replay(compact(self.log))
+        if self.auto_commit:
+            self.commit_appends()
         return effects
 
-    def _answer(self, call: int, answer: Any) -> None:
-        assert call not in self.answers, "answered twice"
-        self.answers[call] = answer
+    def commit_appends(self) -> None:
+        while self.in_flight:
+            self.step(groups.Committed(self.in_flight.pop(0)))
 
-    def commit(self) -> None:
-        """All that is under way is in the log."""
-        while self.under_way:
-            self.step(ev.Appended(self.under_way.pop(0)))
+    def load(self) -> None:
+        """Loads the shard from `log` in a new epoch."""
+        self.in_flight.clear()
+        self.step(groups.Elected(next(self._epochs)))
+        self.step(groups.Replay(list(self.log)))
+        self.step(groups.Loaded())
 
-    def lead(self) -> None:
-        """Takes the shard over (anew): a new owner, fenced in by a record."""
-        self.under_way.clear()
-        self.epoch += 1
-        self.step(ev.Lead(self.epoch))
-        records = [(key, value, self.wall_ms) for key, value in self.log]
-        self.step(ev.Replay(records))
-        self.owner = self.machine.owner.number + 1 if self.machine.owner else 1
-        fence = owner_record(self.owner, 1, "incarnation", self.epoch)
-        self.log.append(fence)
-        self.step(ev.Replay([(*fence, self.wall_ms)]))
-        self.step(ev.Loaded())
+    def successor(self, topics: dict[str, int]) -> Shard:
+        """Returns the shard of another process, which has loaded a copy of the log and has no streams."""
+        other = Shard(topics)
+        other.log = list(self.log)
+        other.load()
+        return other
 
-    def pass_time(self, ms: int) -> None:
-        """Ticks as a driver would."""
-        until = self.now_ms + ms
-        while (due := self.machine.next_deadline_ms()) is not None and due <= until:
-            self.wall_ms += max(due - self.now_ms, 0)
-            self.now_ms = max(due, self.now_ms)
-            self.step(ev.Tick())
-        self.wall_ms += until - self.now_ms
-        self.now_ms = until
+    def advance(self, duration_ms: int) -> None:
+        """Advances both clocks, with a tick at each deadline."""
+        end_ms = self.now_ms + duration_ms
+        while self.now_ms < end_ms:
+            step_ms = max(0, min(self.machine.next_deadline_ms() or end_ms, end_ms) - self.now_ms)
+            self.now_ms += step_ms
+            self.wall_ms += step_ms
+            self.step(groups.Tick())
 
-    def tell_topics(self, **partitions: int) -> None:
-        """All topics there are, with so many partitions, on broker 1."""
-        self.topics = {name: facts(partitions=n, name=name) for name, n in partitions.items()}
-        self.step(ev.Topics(self.topics))
+    def set_topics(self, partitions: dict[str, int]) -> None:
+        self.step(groups.TopicsChanged({name: topic(name, [1] * number) for name, number in partitions.items()}))
 
-    def ask(self, message: Any, exchange: int = 0) -> int:
-        """Asks; gives the call."""
-        call = next(self.calls)
-        self.step(ev.Request(call, message, exchange))
+    def send(self, message: Any, stream: int = 0) -> int:
+        """Sends a request, and returns its key in `responses`."""
+        call = next(self._calls)
+        self.step(groups.Request(call, message, stream))
         return call
 
-    def say(self, message: Any, exchange: int = 0) -> Any:
-        """Asks, and gives the answer; raises it, if it is an error."""
-        answer = self.answers[self.ask(message, exchange)]
-        if isinstance(answer, RayQueueError):
-            raise answer
-        return answer
+    def call(self, message: Any, stream: int = 0) -> Any:
+        """Sends a request, and returns its response or raises its error."""
+        response = self.responses[self.send(message, stream)]
+        if isinstance(response, RayQueueError):
+            raise response
+        return response
 
-    def commits_by(self, name: str, group: str = "g", **offsets: int) -> list[str]:
-        """Without a member; t=5 is partition 0 of topic t. The errors."""
-        wanted = [CommittedOffset(topic_id(topic), 0, offset) for topic, offset in offsets.items()]
-        return list(self.say(OffsetCommitRequest(group, name, 0, wanted)).errors)
+    def describe(self) -> DescribeGroupResponse:
+        return self.call(DescribeGroupRequest("g"))
 
-    def offsets(self, group: str = "g") -> dict[tuple[str, int], int]:
-        """All that is committed, by (topic, partition)."""
-        response = self.say(OffsetFetchRequest(group, None))
-        return {(one.topic_id.decode().rstrip("."), one.partition): one.offset for one in response.offsets}
+    def set_offsets(self, offsets: dict[str, int], group_id: str = "g", member_id: str = "") -> list[int]:
+        """Commits partition 0 of each topic, by default without a member. Returns the error codes."""
+        committed = [CommittedOffset(topic_id(name), 0, offset) for name, offset in offsets.items()]
+        return self.call(OffsetCommitRequest(group_id, member_id, 0, committed)).errors
 
-    @property
+    def offsets(self) -> dict[tuple[str, int], int]:
+        """Returns all offsets of the group "g", by topic name and partition."""
+        offsets = self.call(OffsetFetchRequest("g", None)).offsets
+        return {(offset.topic_id.decode().rstrip("."), offset.partition): offset.offset for offset in offsets}
+
     def barriers(self) -> int:
-        return sum(type(decode_record(key, value)[0]) is BarrierKey for key, value in self.log)
-
-
-def flat(topics: list[AssignedTopic]) -> set[GroupPartition]:
-    return {GroupPartition(one.topic_id, number) for one in topics for number in one.partitions}
+        return self.log.count(encode_record(BARRIER))
 
 
 class Member:
-    """A member with an exchange, that does what it is told when it `follows`.
+    """A member with an open stream. It applies its assignment only in `reconcile`.
+
+    Args:
+        settings: Fields that each of its heartbeats has.
 
     Attributes:
-        assignment: what it is to hold, as said last. owned: what it holds.
+        assignment: The latest assignment that it has received.
+        owned: The partitions that it reads.
     """
 
-    def __init__(self, shard: Shard, member_id: str, *topics: str, group: str = "g", **settings: Any) -> None:
-        self.shard, self.group, self.member_id = shard, group, member_id
-        self.topics, self.settings = list(topics), settings
-        self.epoch = 0
-        self.error = ""
+    def __init__(self, shard: Shard, member_id: str, *topics: str, group_id: str = "g", **settings: Any) -> None:
+        self.shard, self.group_id, self.member_id = shard, group_id, member_id
+        self.topics, self._settings = list(topics), settings
+        self.epoch, self.error = JOIN_EPOCH, OK
         self.assignment: set[GroupPartition] = set()
         self.owned: set[GroupPartition] = set()
-        self.heard = 0
-        self.open()
+        self.connect()
 
-    def open(self) -> None:
-        """Another exchange."""
-        self.exchange = next(self.shard.exchanges)
-        self.shard.step(ev.Opened(self.group, self.member_id, self.exchange))
+    def connect(self) -> None:
+        self.stream, self._pushes_read = next(self.shard.streams), len(self.shard.pushes)
+        self.shard.step(groups.StreamOpened(self.group_id, self.member_id, self.stream))
 
-    def close(self) -> None:
-        self.shard.step(ev.Closed(self.group, self.member_id, self.exchange))
+    def disconnect(self) -> None:
+        self.shard.step(groups.StreamClosed(self.group_id, self.member_id, self.stream))
 
-    def heartbeat(self, epoch: int | None = None, **said: Any) -> GroupHeartbeatResponse:
-        """Says it, with what the member always says; takes in the answer."""
+    def heartbeat(self, epoch: int | None = None, **fields: Any) -> GroupHeartbeatResponse:
         epoch = self.epoch if epoch is None else epoch
-        message = GroupHeartbeat(self.group, self.member_id, epoch, **{**self.settings, **said})
-        response = self.shard.say(message, self.exchange)
-        assert isinstance(response, GroupHeartbeatResponse)
-        self._take(response)
+        request = GroupHeartbeatRequest(self.group_id, self.member_id, epoch, **{**self._settings, **fields})
+        response = self.shard.call(request, self.stream)
+        self._receive(response)
         return response
 
-    def _take(self, response: GroupHeartbeatResponse) -> None:
-        self.error = response.error
-        if response.error:
-            return
-        self.epoch = response.member_epoch
-        if response.assignment is not None:
-            self.assignment = flat(response.assignment)
+    def full_heartbeat(self) -> GroupHeartbeatResponse:
+        """Sends the first heartbeat of a new stream."""
+        return self.heartbeat(topics=self.topics, owned=sorted(self.owned))
 
-    def join(self, **said: Any) -> GroupHeartbeatResponse:
-        """Comes in, with nothing."""
-        self.owned = set()
-        response = self.heartbeat(0, topics=self.topics, owned=[], **said)
+    def join(self) -> GroupHeartbeatResponse:
+        response = self.heartbeat(JOIN_EPOCH, topics=self.topics, owned=[])
         self.owned = set(self.assignment)
         return response
 
-    def hear(self) -> None:
-        """Takes in what was pushed to it since it looked last."""
-        pushes = [response for exchange, response in self.shard.pushes[self.heard :] if exchange == self.exchange]
-        self.heard = len(self.shard.pushes)
-        for response in pushes:
-            self._take(response)
+    def leave(self) -> GroupHeartbeatResponse:
+        return self.heartbeat(LEAVE_EPOCH)
 
-    def follow(self) -> bool:
-        """Does what it was told, and says so; whether there was anything to do."""
-        self.hear()
+    def read_pushes(self) -> None:
+        pushes, self._pushes_read = self.shard.pushes[self._pushes_read :], len(self.shard.pushes)
+        for push in pushes:
+            if push.stream == self.stream:
+                self._receive(push.response)
+
+    def _receive(self, response: GroupHeartbeatResponse) -> None:
+        self.error = response.error
+        if not response.error:
+            self.epoch = response.member_epoch
+        if response.assignment is not None:
+            self.assignment = {GroupPartition(t.topic_id, n) for t in response.assignment for n in t.partitions}
+
+    def reconcile(self) -> bool:
+        """Applies and confirms the latest assignment. Returns whether it has changed."""
+        self.read_pushes()
         if self.owned == self.assignment:
             return False
         self.owned = set(self.assignment)
         self.heartbeat(owned=sorted(self.owned))
         return True
 
-    def commit(self, number: int = 0, epoch: int | None = None, **offsets: int) -> list[str]:
-        """t_3=7 commits offset 7 of partition 3 of topic t; the errors."""
-        wanted = []
-        for name, offset in offsets.items():
-            topic, _, partition = name.rpartition("_")
-            wanted.append(CommittedOffset(topic_id(topic), int(partition), offset))
+    def commit(self, offsets: dict[tuple[str, int], int], sequence: int = 0, epoch: int | None = None) -> list[int]:
+        """Commits offsets by topic name and partition. Returns the error codes."""
+        committed = [CommittedOffset(topic_id(name), number, offset) for (name, number), offset in offsets.items()]
         epoch = self.epoch if epoch is None else epoch
-        return list(self.shard.say(OffsetCommitRequest(self.group, self.member_id, epoch, wanted, number)).errors)
+        return self.shard.call(OffsetCommitRequest(self.group_id, self.member_id, epoch, committed, sequence)).errors
+
+    def commit_owned(self, offset: int) -> list[int]:
+        """Commits one offset for all owned partitions of the topic "t"."""
+        return self.commit({("t", partition.partition): offset for partition in self.owned})
 
 
-def calm(*members: Member) -> None:
-    """Until nobody has anything to do."""
+def stabilize(*members: Member) -> None:
+    """Reconciles the members until none of them changes."""
     for _ in range(100):
-        followed = [member.follow() for member in members]
-        if not any(followed):
+        changed = [member.reconcile() for member in members]
+        if not any(changed):
             return
-    raise AssertionError("the members never come to rest")
+    raise AssertionError("The members did not become stable.")
+
+
+def join_all(*members: Member) -> tuple[Member, ...]:
+    for member in members:
+        member.join()
+    stabilize(*members)
+    return members
+
+
+def two_members(shard: Shard, **settings: Any) -> tuple[Member, ...]:
+    """Returns the stable members "a" and "b" of the topic "t". The settings apply to "b"."""
+    return join_all(Member(shard, "a", "t"), Member(shard, "b", "t", **settings))
+
+
+def counts(*members: Member) -> list[int]:
+    """Returns the number of partitions that each member owns."""
+    return [len(member.owned) for member in members]

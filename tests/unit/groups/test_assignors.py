@@ -1,4 +1,4 @@
-"""Assignors: everything to somebody, balanced, sticky, local."""
+"""The assignors are complete, and `uniform` is balanced, sticky and local."""
 
 from __future__ import annotations
 
@@ -8,192 +8,174 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.groups.assignors import Assignment, Subscriber, Topics, assign_ranges
-from rayqueue.groups.events import TopicFacts
-from rayqueue.groups.uniform import assign_uniformly
+from rayqueue.groups.assignors import (
+    Assignment,
+    Members,
+    MemberSubscription,
+    TopicMetadata,
+    Topics,
+    assign_range,
+    assign_uniform,
+)
 from rayqueue.protocol.groups import GroupPartition
-from tests.unit.groups.harness import facts, topic_id
+from tests.unit.groups.harness import topic, topic_id
 
-NAMES = ("t0", "t1", "t2", "t3")
-
-
-@st.composite
-def some_topics(draw: st.DrawFn) -> dict[str, TopicFacts]:
-    replicas = st.lists(st.sampled_from((1, 2, 3)), min_size=1, max_size=2, unique=True).map(tuple)
-    sizes = draw(st.dictionaries(st.sampled_from(NAMES), st.lists(replicas, max_size=12), min_size=1))
-    return {name: TopicFacts(topic_id(name), tuple(partitions)) for name, partitions in sizes.items()}
+NAMES = st.sampled_from(("t0", "t1", "t2", "t3"))
+BROKERS = st.sampled_from((1, 2, 3))
 
 
 @st.composite
-def some_members(draw: st.DrawFn, equal: bool = False) -> dict[str, Subscriber]:
-    topics = st.lists(st.sampled_from(NAMES), unique=True, max_size=4)
-    local = st.frozensets(st.sampled_from((1, 2, 3)), max_size=2)
-    same = draw(topics)
+def random_topics(draw: st.DrawFn) -> Topics:
+    replicas = st.lists(BROKERS, min_size=1, max_size=2, unique=True).map(tuple)
+    topics = draw(st.dictionaries(NAMES, st.lists(replicas, max_size=12), min_size=1))
+    return {name: TopicMetadata(topic_id(name), tuple(partitions)) for name, partitions in topics.items()}
+
+
+@st.composite
+def random_members(draw: st.DrawFn, same_topics: bool = False) -> Members:
+    subscriptions = st.lists(NAMES, unique=True)
+    if same_topics:
+        subscriptions = st.just(draw(subscriptions))
+    local_brokers = st.frozensets(BROKERS, max_size=2)
     return {
-        f"m{n}": Subscriber((n, f"m{n}"), same if equal else draw(topics), draw(local))
-        for n in range(draw(st.integers(1, 8)))
+        f"m{number}": MemberSubscription((number, ""), draw(subscriptions), draw(local_brokers))
+        for number in range(draw(st.integers(1, 8)))
     }
 
 
-def check_complete(members: dict[str, Subscriber], topics: Topics, assignment: Assignment) -> None:
-    """Every partition of every topic that somebody subscribes to, once, to one who does."""
+def members_on(**local_brokers: set[int]) -> Members:
+    """Returns subscribers of the topic "t", given the brokers on each one's host."""
+    return {name: MemberSubscription((0, name), ["t"], frozenset(brokers)) for name, brokers in local_brokers.items()}
+
+
+def partitions_of(topics: Topics, names: set[str]) -> set[GroupPartition]:
+    existing = [topics[name] for name in names if name in topics]
+    return {GroupPartition(t.topic_id, number) for t in existing for number in range(len(t.replicas))}
+
+
+def numbers(partitions: set[GroupPartition]) -> list[int]:
+    return sorted(partition.partition for partition in partitions)
+
+
+def assert_complete(members: Members, topics: Topics, assignment: Assignment) -> None:
+    """Asserts that each subscribed partition is assigned once, to a subscriber."""
     assert assignment.keys() == members.keys()
-    given_out = [one for partitions in assignment.values() for one in partitions]
-    names = {name for member in members.values() for name in member.topics if name in topics}
-    wanted = {GroupPartition(topics[name].topic_id, n) for name in names for n in range(len(topics[name].replicas))}
-    assert len(given_out) == len(set(given_out)) and set(given_out) == wanted
+    subscribed = partitions_of(topics, {name for member in members.values() for name in member.topics})
+    assert sorted(partition for partitions in assignment.values() for partition in partitions) == sorted(subscribed)
     for member_id, partitions in assignment.items():
-        allowed = {topics[name].topic_id for name in members[member_id].topics if name in topics}
-        assert {one.topic_id for one in partitions} <= allowed
+        assert partitions <= partitions_of(topics, set(members[member_id].topics))
 
 
-def can_be_better(members: dict[str, Subscriber], topics: Topics, assignment: Assignment) -> bool:
-    """Whether partitions could be handed on so that somebody with two more than another ends with one fewer."""
-    ids = {facts.topic_id: name for name, facts in topics.items()}
-    reach = {
-        a: {b for b in members if any(ids[one.topic_id] in members[b].topics for one in assignment[a])} for a in members
-    }
+def assert_balanced(members: Members, topics: Topics, assignment: Assignment) -> None:
+    """Asserts that no chain of transfers leads to a member with two partitions fewer."""
+    eligible = {member_id: partitions_of(topics, set(member.topics)) for member_id, member in members.items()}
+    reachable = {a: {b for b in members if assignment[a] & eligible[b]} for a in members}
     for _ in members:
-        reach = {a: there | {c for b in there for c in reach[b]} for a, there in reach.items()}
-    return any(len(assignment[a]) >= len(assignment[b]) + 2 for a in members for b in reach[a])
+        reachable = {a: direct.union(*(reachable[b] for b in direct)) for a, direct in reachable.items()}
+    assert all(len(assignment[a]) < len(assignment[b]) + 2 for a in members for b in reachable[a])
 
 
 def moved(before: Assignment, after: Assignment) -> int:
-    """Partitions that a member had and has no more, though it is there."""
-    return sum(len(partitions - after[member_id]) for member_id, partitions in before.items() if member_id in after)
+    """Returns the number of partitions that the remaining members have lost."""
+    return sum(len(before[member_id] - after[member_id]) for member_id in before.keys() & after.keys())
 
 
-@given(some_topics(), some_members(), some_members())
-def test_uniform_is_complete_and_as_balanced_as_can_be(
-    topics: Topics, earlier: dict[str, Subscriber], members: dict[str, Subscriber]
-) -> None:
-    before = assign_uniformly(earlier, topics, {})
-    for old in ({}, before):
-        assignment = assign_uniformly(members, topics, old)
-        check_complete(members, topics, assignment)
-        assert not can_be_better(members, topics, assignment)
+@given(random_topics(), random_members(), random_members())
+def test_uniform_is_complete_and_balanced(topics, previous_members, members):
+    for previous in ({}, assign_uniform(previous_members, topics, {})):
+        assignment = assign_uniform(members, topics, previous)
+        assert_complete(members, topics, assignment)
+        assert_balanced(members, topics, assignment)
 
 
-@given(some_topics(), some_members())
-def test_uniform_changes_nothing_when_nothing_changes(topics: Topics, members: dict[str, Subscriber]) -> None:
-    assignment = assign_uniformly(members, topics, {})
-    assert assign_uniformly(members, topics, assignment) == assignment
-    shuffled = dict(sorted(members.items(), reverse=True))
-    assert assign_uniformly(shuffled, dict(sorted(topics.items(), reverse=True)), {}) == assignment
+@given(random_topics(), random_members())
+def test_uniform_is_stable_and_independent_of_the_input_order(topics, members):
+    assignment = assign_uniform(members, topics, {})
+    assert assign_uniform(members, topics, assignment) == assignment
+    assert assign_uniform(dict(reversed(members.items())), dict(reversed(topics.items())), {}) == assignment
 
 
-@given(some_topics(), some_members(equal=True), st.integers(0, 3), st.integers(0, 3))
-def test_with_equal_subscriptions_only_what_must_moves(
-    topics: Topics, members: dict[str, Subscriber], leave: int, join: int
-) -> None:
-    before = assign_uniformly(members, topics, {})
-    counts = [len(partitions) for partitions in before.values()]
-    assert max(counts) - min(counts) <= 1
-    stay = dict(list(members.items())[leave:])
-    like = next(iter(members.values()))
-    after_members = {**stay, **{f"n{n}": like._replace(order=(100, f"n{n}")) for n in range(join)}}
-    if not after_members:
+@given(random_topics(), random_members(same_topics=True), st.integers(0, 3), st.integers(0, 3))
+def test_uniform_moves_the_minimum_for_identical_subscriptions(topics, members, leaving, joining):
+    before = assign_uniform(members, topics, {})
+    remaining = dict(list(members.items())[leaving:])
+    group = remaining | {f"new{number}": members["m0"]._replace(order=(100 + number, "")) for number in range(joining)}
+    if not group:
         return
-    after = assign_uniformly(after_members, topics, before)
-    total, size = sum(counts), len(after_members)
-    share, odd = divmod(total, size)
-    # Who has more than the share gives up what is above it; `odd` members may have one more.
-    above = sorted((max(len(before[m]) - share, 0) for m in stay), reverse=True)
-    assert moved(before, after) == sum(above) - sum(1 for extra in above[:odd] if extra)
+    share, remainder = divmod(sum(map(len, before.values())), len(group))
+    # Each member gives up its surplus, except that `remainder` members may keep one more partition.
+    surpluses = [len(before[member_id]) - share for member_id in remaining if len(before[member_id]) > share]
+    assert moved(before, assign_uniform(group, topics, before)) == sum(surpluses) - min(remainder, len(surpluses))
 
 
-def test_a_member_that_joins_gets_its_share_and_others_only_lose() -> None:
-    topics = {"t": facts(partitions=900, name="t")}
-    members = {f"m{n}": Subscriber((n, f"m{n}"), ["t"]) for n in range(10)}
-    before = assign_uniformly(members, topics, {})
-    after = assign_uniformly({**members, "new": Subscriber((99, "new"), ["t"])}, topics, before)
+def test_uniform_only_takes_partitions_from_existing_members_when_one_joins():
+    topics = {"t": topic("t", [1] * 900)}
+    members = members_on(**{f"m{number}": set() for number in range(10)})
+    before = assign_uniform(members, topics, {})
+    after = assign_uniform({**members, **members_on(new=set())}, topics, before)
     assert Counter(map(len, after.values())) == {82: 9, 81: 2}
-    assert all(after[m] < before[m] for m in members)
+    assert all(after[member_id] < before[member_id] for member_id in members)
 
 
-def test_who_was_given_more_for_being_near_gives_before_who_has_kept_it() -> None:
-    """c has gone. Its partition is local to b, which then has two, as a has; and n has none."""
-    topics = {"t": facts(2, 2, 2, 1, name="t")}
-    members = {
-        "a": Subscriber((1, "a"), ["t"]),
-        "b": Subscriber((2, "b"), ["t"], frozenset({1})),
-        "n": Subscriber((3, "n"), ["t"]),
-    }
-    first, second, third, last = (GroupPartition(topic_id("t"), number) for number in range(4))
-    before = {"a": {first, second}, "b": {third}, "c": {last}}
-    assert assign_uniformly(members, topics, before) == {"a": {first, second}, "b": {third}, "n": {last}}
+def test_uniform_moves_a_newly_assigned_partition_before_a_kept_one():
+    """Partition 3 first goes to the local member b. Then both a and b have two partitions, and the new member none."""
+    partitions = [GroupPartition(topic_id("t"), number) for number in range(4)]
+    before = {"a": partitions[:2], "b": partitions[2:3], "removed": partitions[3:]}
+    after = assign_uniform(members_on(a=set(), b={1}, new=set()), {"t": topic("t", [2, 2, 2, 1])}, before)
+    assert [numbers(after[member_id]) for member_id in ("a", "b", "new")] == [[0, 1], [2], [3]]
 
 
-def test_longer_ways_are_found_with_differing_subscriptions() -> None:
-    """a has four of t0; b shares t0 with a, and t1 with c: b must give c one to take one of a."""
-    topics = {"t0": facts(partitions=4, name="t0"), "t1": facts(partitions=5, name="t1")}
-    members = {
-        "a": Subscriber((1, "a"), ["t0"]),
-        "b": Subscriber((2, "b"), ["t0", "t1"]),
-        "c": Subscriber((3, "c"), ["t1"]),
-    }
-    t0 = [GroupPartition(topic_id("t0"), n) for n in range(4)]
-    t1 = [GroupPartition(topic_id("t1"), n) for n in range(5)]
-    before = {"a": set(t0), "b": set(t1[:3]), "c": set(t1[3:])}
-    after = assign_uniformly(members, topics, before)
-    assert [len(after[m]) for m in "abc"] == [3, 3, 3] and moved(before, after) == 2
+def test_uniform_transfers_along_a_chain_of_subscriptions():
+    topics = {"t0": topic("t0", [1] * 4), "t1": topic("t1", [1] * 5)}
+    subscriptions = {"a": ["t0"], "b": ["t0", "t1"], "c": ["t1"]}
+    members = {name: MemberSubscription((0, name), names) for name, names in subscriptions.items()}
+    t1 = sorted(partitions_of(topics, {"t1"}))
+    before = {"a": partitions_of(topics, {"t0"}), "b": set(t1[:3]), "c": set(t1[3:])}
+    after = assign_uniform(members, topics, before)
+    assert [len(after[member_id]) for member_id in "abc"] == [3, 3, 3] and moved(before, after) == 2
 
 
-def test_partitions_go_to_members_beside_their_replicas() -> None:
-    topics = {"t": facts(*[1, 2, 3] * 4, name="t")}
-    members = {f"m{b}": Subscriber((b, f"m{b}"), ["t"], frozenset({b})) for b in (1, 2, 3)}
-    after = assign_uniformly(members, topics, {})
-    assert all({one.partition % 3 + 1 for one in after[f"m{b}"]} == {b} for b in (1, 2, 3))
+def test_uniform_prefers_local_members():
+    after = assign_uniform(members_on(a={1}, b={2}, c={3}), {"t": topic("t", [1, 2, 3] * 2)}, {})
+    assert [numbers(after[member_id]) for member_id in "abc"] == [[0, 3], [1, 4], [2, 5]]
 
 
-def test_who_joins_is_given_what_is_near_it_and_far_from_who_gives_it() -> None:
-    topics = {"t": facts(*[1, 2] * 5, name="t")}
-    first = {"a": Subscriber((1, "a"), ["t"], frozenset({1}))}
-    before = assign_uniformly(first, topics, {})
-    after = assign_uniformly({**first, "b": Subscriber((2, "b"), ["t"], frozenset({2}))}, topics, before)
-    assert {one.partition for one in after["a"]} == {0, 2, 4, 6, 8}
+def test_uniform_gives_a_new_member_its_local_partitions():
+    topics = {"t": topic("t", [1, 2] * 5)}
+    after = assign_uniform(members_on(a={1}, b={2}), topics, assign_uniform(members_on(a={1}), topics, {}))
+    assert numbers(after["b"]) == [1, 3, 5, 7, 9]
 
 
-def test_balance_goes_before_locality_and_keeping_too() -> None:
-    topics = {"t": facts(*[1] * 6, name="t")}
-    members = {"a": Subscriber((1, "a"), ["t"], frozenset({1})), "b": Subscriber((2, "b"), ["t"], frozenset({2}))}
-    after = assign_uniformly(members, topics, {})
-    assert [len(after[m]) for m in "ab"] == [3, 3]
-    swapped = {"a": members["a"]._replace(local_brokers=frozenset()), "b": members["b"]}
-    assert assign_uniformly(swapped, topics, after) == after
+def test_uniform_puts_balance_and_stickiness_before_locality():
+    topics = {"t": topic("t", [1, 1, 1, 1, 1, 2])}
+    before = assign_uniform(members_on(a={1}, b={2}), topics, {})
+    assert [len(before[member_id]) for member_id in "ab"] == [3, 3]
+    assert assign_uniform(members_on(a={2}, b={1}), topics, before) == before
 
 
-@given(some_topics(), some_members(equal=True))
-def test_locality_is_as_good_as_exchanges_can_make_it(topics: Topics, members: dict[str, Subscriber]) -> None:
-    after = assign_uniformly(members, topics, {})
-    replicas = {
-        GroupPartition(one.topic_id, n): set(brokers)
-        for one in topics.values()
-        for n, brokers in enumerate(one.replicas)
-    }
+@given(random_topics(), random_members(same_topics=True))
+def test_no_swap_improves_the_locality_of_uniform(topics, members):
+    assignment = assign_uniform(members, topics, {})
+    replicas = {GroupPartition(t.topic_id, n): brokers for t in topics.values() for n, brokers in enumerate(t.replicas)}
 
-    def near(member_id: str, one: GroupPartition) -> bool:
-        return not members[member_id].local_brokers.isdisjoint(replicas[one])
+    def is_local(member_id: str, partition: GroupPartition) -> bool:
+        return not members[member_id].local_brokers.isdisjoint(replicas[partition])
 
     for a, b in product(members, members):
-        for mine, theirs in product(after[a], after[b]):
-            gain = near(b, mine) + near(a, theirs) - near(a, mine) - near(b, theirs)
-            assert gain <= 0, f"{a} and {b} should exchange {mine} and {theirs}"
+        for of_a, of_b in product(assignment[a], assignment[b]):
+            assert is_local(b, of_a) + is_local(a, of_b) <= is_local(a, of_a) + is_local(b, of_b)
 
 
-@given(some_topics(), some_members())
-def test_ranges_are_complete_and_consecutive(topics: Topics, members: dict[str, Subscriber]) -> None:
-    assignment = assign_ranges(members, topics)
-    check_complete(members, topics, assignment)
-    for partitions in assignment.values():
-        for name in topics:
-            numbers = sorted(one.partition for one in partitions if one.topic_id == topic_id(name))
-            assert numbers == list(range(numbers[0], numbers[-1] + 1) if numbers else [])
+@given(random_topics(), random_members())
+def test_range_is_complete_and_contiguous(topics, members):
+    assignment = assign_range(members, topics, {})
+    assert_complete(members, topics, assignment)
+    for partitions, name in product(assignment.values(), topics):
+        assigned = numbers(partitions & partitions_of(topics, {name}))
+        assert not assigned or assigned == list(range(assigned[0], assigned[-1] + 1))
 
 
-def test_ranges_of_equal_topics_are_cut_alike() -> None:
-    topics = {"t0": facts(partitions=5, name="t0"), "t1": facts(partitions=5, name="t1")}
-    members = {f"m{n}": Subscriber((n, f"m{n}"), ["t0", "t1"]) for n in range(2)}
-    after = assign_ranges(members, topics)
-    assert [sorted({one.partition for one in after[m]}) for m in members] == [[0, 1, 2], [3, 4]]
-    assert all(len(partitions) == 2 * len({one.partition for one in partitions}) for partitions in after.values())
+def test_range_splits_topics_of_the_same_size_identically():
+    topics = {name: topic(name, [1] * 5) for name in ("t0", "t1")}
+    assignment = assign_range({name: MemberSubscription((0, name), list(topics)) for name in "ab"}, topics, {})
+    assert [numbers(assignment[member_id]) for member_id in "ab"] == [[0, 0, 1, 1, 2, 2], [3, 3, 4, 4]]

@@ -1,14 +1,14 @@
-"""Committing, asking what is committed, and forgetting it."""
+"""Committing, fetching, expiring and deleting offsets, and the administration of groups."""
 
 from __future__ import annotations
 
 import pytest
 
-from rayqueue.errors import GroupNotEmpty, GroupNotFound, InvalidGroup, StaleMemberEpoch, UnknownMember
-from rayqueue.groups.config import GroupConfig
-from rayqueue.groups.events import Topics
-from rayqueue.groups.upkeep import FORGET_MAX
+from rayqueue import errors
+from rayqueue.groups.coordinator import MAX_EXPIRED_RECORDS_PER_STEP, TopicsChanged
 from rayqueue.protocol.groups import (
+    LEAVE_STATIC_EPOCH,
+    NO_OFFSET,
     CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,
@@ -17,240 +17,213 @@ from rayqueue.protocol.groups import (
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
-from tests.unit.groups.harness import AT_ONCE, Member, Shard, calm, facts, topic_id
+from tests.unit.groups.harness import OK, Member, Shard, join_all, stabilize, topic, topic_id
 
-DAY_MS = 24 * 3600 * 1000
-
-
-def alone(shard: Shard, *topics: str) -> Member:
-    member = Member(shard, "a", *topics)
-    member.join()
-    return member
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+T, U = topic_id("t"), topic_id("u")
+NOT_OWNED = errors.PartitionNotOwned.code
 
 
-def test_all_that_belongs_to_an_offset_comes_back() -> None:
-    shard = Shard(t=2)
-    member = alone(shard, "t")
-    offset = CommittedOffset(topic_id("t"), 1, 7, leader_epoch=3, metadata="half way")
-    shard.say(OffsetCommitRequest("g", "a", member.epoch, [offset]))
-    partitions = [GroupPartition(topic_id("t"), 0), GroupPartition(topic_id("t"), 1)]
-    found = shard.say(OffsetFetchRequest("g", partitions, "a")).offsets
-    assert found[0] == CommittedOffset(topic_id("t"), 0, -1)
-    assert found[1] == CommittedOffset(topic_id("t"), 1, 7, 3, "half way", shard.wall_ms)
-    assert shard.say(OffsetFetchRequest("other", partitions)).offsets[1].offset == -1
-    assert shard.say(OffsetFetchRequest("other", None)).offsets == []
+def only_member(shard: Shard, *topics: str, **settings: object) -> Member:
+    return join_all(Member(shard, "a", *topics, **settings))[0]
 
 
-def test_each_offset_is_judged_by_itself() -> None:
-    shard = Shard(t=2, u=1)
-    member = alone(shard, "t")
-    offsets = [
-        CommittedOffset(topic_id("t"), 0, 5),
-        CommittedOffset(topic_id("u"), 0, 5),
-        CommittedOffset(topic_id("t"), 2, 5),
-        CommittedOffset(topic_id("t"), 1, -5),
-        CommittedOffset(topic_id("t"), 1, 5, -1, "x" * 4_097),
+# Committing and fetching
+
+
+def test_fetch_returns_all_fields_of_a_commit():
+    shard = Shard({"t": 2})
+    member = only_member(shard, "t")
+    shard.call(OffsetCommitRequest("g", "a", member.epoch, [CommittedOffset(T, 1, 7, 3, "halfway")]))
+    partitions = [GroupPartition(T, 0), GroupPartition(T, 1)]
+    assert shard.call(OffsetFetchRequest("g", partitions, "a")).offsets == [
+        CommittedOffset(T, 0, NO_OFFSET),
+        CommittedOffset(T, 1, 7, 3, "halfway", shard.wall_ms),
     ]
-    response = shard.say(OffsetCommitRequest("g", "a", member.epoch, offsets))
-    assert response.errors == ["", "PartitionNotOwned", "PartitionNotOwned", "OffsetOutOfRange", "RecordTooLarge"]
+    assert shard.call(OffsetFetchRequest("other", partitions)).offsets[1].offset == NO_OFFSET
+    assert shard.call(OffsetFetchRequest("other", None)).offsets == []
+
+
+def test_each_offset_of_a_request_has_its_own_result():
+    shard = Shard({"t": 2, "u": 1})
+    member = only_member(shard, "t")
+    offsets = [
+        CommittedOffset(T, 0, 5),
+        CommittedOffset(U, 0, 5),
+        CommittedOffset(T, 2, 5),
+        CommittedOffset(T, 1, -5),
+        CommittedOffset(T, 1, 5, metadata="x" * 4_097),
+    ]
+    response = shard.call(OffsetCommitRequest("g", "a", member.epoch, offsets))
+    assert response.errors == [OK, NOT_OWNED, NOT_OWNED, errors.OffsetOutOfRange.code, errors.RecordTooLarge.code]
     assert [bool(message) for message in response.messages] == [False, True, True, True, True]
     assert shard.offsets() == {("t", 0): 5}
 
 
-def test_a_commit_is_taken_as_long_as_the_partition_is_held_also_while_it_is_given_up() -> None:
-    shard = Shard(t=2)
+def test_member_can_commit_a_partition_until_it_releases_it():
+    shard = Shard({"t": 2})
     first, second = Member(shard, "a", "t"), Member(shard, "b", "t")
-    first.join()
-    epoch = first.epoch
+    epoch = first.join().member_epoch
     second.join()
-    first.hear()
+    first.read_pushes()
     assert first.epoch > epoch
-    assert first.commit(t_0=5, t_1=5) == ["", ""]
-    assert first.commit(epoch=epoch, t_0=6, t_1=6) == ["", ""], "it was given both at that epoch (KIP-1251)"
-    calm(first, second)
-    errors = first.commit(t_0=7, t_1=7)
-    assert sorted(errors) == ["", "PartitionNotOwned"]
+    assert first.commit({("t", 0): 5, ("t", 1): 5}) == [OK, OK]
+    assert first.commit({("t", 0): 6, ("t", 1): 6}, epoch=epoch) == [OK, OK]
+    stabilize(first, second)
+    assert sorted(first.commit({("t", 0): 7, ("t", 1): 7})) == [OK, NOT_OWNED]
     assert sorted(shard.offsets().values()) == [6, 7]
 
 
-def test_an_epoch_of_before_the_partition_was_given_is_refused() -> None:
-    shard = Shard(t=2)
+def test_commit_from_before_the_assignment_is_rejected():
+    shard = Shard({"t": 2})
     first, second = Member(shard, "a", "t"), Member(shard, "b", "t")
-    first.join()
-    epoch = first.epoch
+    epoch = first.join().member_epoch
     second.join()
-    calm(first, second)
-    lost = next(iter(second.owned)).partition
-    second.heartbeat(-1)
-    first.follow()
-    assert len(first.owned) == 2
-    name = f"t_{lost}"
-    assert first.commit(epoch=epoch, **{name: 3}) == ["PartitionNotOwned"], "b may have read on since"
-    assert first.commit(**{name: 3}) == [""]
-    with pytest.raises(StaleMemberEpoch):
-        first.commit(epoch=first.epoch + 1, **{name: 3})
+    stabilize(first, second)
+    offsets = {("t", partition.partition): 3 for partition in second.owned}
+    second.leave()
+    stabilize(first)
+    assert first.commit(offsets, epoch=epoch) == [NOT_OWNED]
+    assert first.commit(offsets) == [OK]
+    with pytest.raises(errors.StaleMemberEpoch):
+        first.commit(offsets, epoch=first.epoch + 1)
 
 
-def test_a_request_that_was_overtaken_by_a_later_one_sets_nothing_back() -> None:
-    shard = Shard(t=1)
-    member = alone(shard, "t")
-    assert member.commit(number=2, t_0=20) == [""]
-    assert member.commit(number=1, t_0=10) == [""], "as if it had been taken before the other"
-    assert shard.offsets() == {("t", 0): 20}
-    assert member.commit(number=3, t_0=5) == [""], "who seeks may go back"
-    assert shard.offsets() == {("t", 0): 5}
-    shard.lead()
-    assert member.commit(number=2, t_0=20) == [""] and shard.offsets() == {("t", 0): 5}
-    assert member.commit(t_0=1) == [""] and shard.offsets() == {("t", 0): 1}, "not counted"
+def test_late_commit_does_not_overwrite_a_newer_one():
+    shard = Shard({"t": 1})
+    member = only_member(shard, "t")
+    # A higher sequence may lower the offset, after a seek. The sequence 0 is always applied.
+    for sequence, offset, expected in [(2, 20, 20), (1, 10, 20), (3, 5, 5), (2, 20, 5), (0, 1, 1)]:
+        assert member.commit({("t", 0): offset}, sequence) == [OK]
+        assert shard.offsets() == {("t", 0): expected}
+        shard.load()
 
 
-def test_without_a_member_offsets_are_set_while_there_are_none() -> None:
-    shard = Shard(t=1)
-    assert shard.commits_by("", t=9) == [""]
-    assert shard.commits_by("", none=9) == ["UnknownTopicOrPartition"]
+def test_commit_without_a_member_requires_an_empty_group():
+    shard = Shard({"t": 1})
+    assert shard.set_offsets({"t": 9, "missing": 9}) == [OK, errors.UnknownTopicOrPartition.code]
+    member = only_member(shard, "t")
+    with pytest.raises(errors.GroupNotEmpty):
+        shard.set_offsets({"t": 5})
     assert shard.offsets() == {("t", 0): 9}
-    member = alone(shard, "t")
-    with pytest.raises(GroupNotEmpty):
-        shard.commits_by("", t=5)
-    member.heartbeat(-1)
-    assert shard.commits_by("", t=5) == [""] and shard.offsets() == {("t", 0): 5}
-    with pytest.raises(UnknownMember):
-        shard.commits_by("nobody", t=5)
-    with pytest.raises(UnknownMember):
-        shard.say(OffsetFetchRequest("g", None, "nobody"))
-    with pytest.raises(InvalidGroup):
-        shard.commits_by("", group="", t=5)
+    member.leave()
+    assert shard.set_offsets({"t": 5}) == [OK] and shard.offsets() == {("t", 0): 5}
 
 
-def test_offsets_are_forgotten_so_long_after_the_group_became_empty() -> None:
-    shard = Shard(GroupConfig(offsets_retention_ms=DAY_MS, upkeep_interval_ms=3600_000), t=1)
-    member = Member(shard, "a", "t", session_timeout_ms=100 * DAY_MS)
-    member.join()
-    member.commit(t_0=5)
-    shard.pass_time(3 * DAY_MS)
+def test_invalid_ids_are_rejected():
+    shard = Shard({"t": 1})
+    with pytest.raises(errors.UnknownMember):
+        shard.set_offsets({"t": 5}, member_id="unknown")
+    with pytest.raises(errors.UnknownMember):
+        shard.call(OffsetFetchRequest("g", None, "unknown"))
+    with pytest.raises(errors.InvalidGroup):
+        shard.set_offsets({"t": 5}, group_id="")
+
+
+# Expiration
+
+
+def test_offsets_expire_after_the_group_became_empty():
+    shard = Shard({"t": 1}, offsets_retention_ms=DAY_MS, retention_check_interval_ms=HOUR_MS)
+    member = only_member(shard, "t", session_timeout_ms=100 * DAY_MS)
+    member.commit_owned(5)
+    shard.advance(3 * DAY_MS)
+    member.leave()
+    shard.advance(23 * HOUR_MS)
     assert shard.offsets() == {("t", 0): 5}
-    member.heartbeat(-1)
-    shard.pass_time(23 * 3600_000)
-    assert shard.offsets() == {("t", 0): 5}
-    shard.pass_time(2 * 3600_000)
-    assert shard.offsets() == {} and shard.machine.state.groups == {}
+    shard.advance(2 * HOUR_MS)
+    assert shard.machine.state.groups == {}
 
 
-def test_of_a_group_that_never_had_members_each_offset_has_its_time() -> None:
-    shard = Shard(GroupConfig(offsets_retention_ms=DAY_MS, upkeep_interval_ms=3600_000), t=1, u=1)
-    shard.commits_by("", t=1)
-    shard.pass_time(DAY_MS // 2)
-    shard.commits_by("", u=1)
-    shard.pass_time(DAY_MS // 2 + 3600_000)
+def test_offsets_of_a_group_that_never_had_members_expire_separately():
+    shard = Shard({"t": 1, "u": 1}, offsets_retention_ms=DAY_MS, retention_check_interval_ms=HOUR_MS)
+    shard.set_offsets({"t": 1})
+    shard.advance(12 * HOUR_MS)
+    shard.set_offsets({"u": 1})
+    shard.advance(13 * HOUR_MS)
     assert shard.offsets() == {("u", 0): 1}
 
 
-def test_what_nobody_subscribes_to_any_more_goes_too() -> None:
-    shard = Shard(GroupConfig(offsets_retention_ms=3600_000, upkeep_interval_ms=60_000), t=1, u=1)
-    member = alone(shard, "t", "u")
-    member.commit(t_0=5, u_0=5)
+def test_offsets_of_unsubscribed_topics_expire_in_an_active_group():
+    shard = Shard({"t": 1, "u": 1}, offsets_retention_ms=HOUR_MS)
+    member = only_member(shard, "t", "u", session_timeout_ms=DAY_MS)
+    member.commit({("t", 0): 5, ("u", 0): 5})
     member.heartbeat(topics=["t"])
-    for _ in range(300):
-        shard.pass_time(15_000)
-        member.heartbeat()
+    shard.advance(2 * HOUR_MS)
     assert shard.offsets() == {("t", 0): 5}
 
 
-def test_offsets_of_a_deleted_topic_go_at_once_and_not_its_namesakes() -> None:
-    shard = Shard(t=1, u=1)
-    shard.commits_by("", t=1, u=1)
-    shard.tell_topics(u=1)
+def test_offsets_of_deleted_and_recreated_topics_are_deleted_immediately():
+    shard = Shard({"t": 1, "u": 1})
+    shard.set_offsets({"t": 1, "u": 1})
+    shard.set_topics({"u": 1})
     assert shard.offsets() == {("u", 0): 1}
-    shard.step(Topics({"u": facts(partitions=1, name="another")}))
+    shard.step(TopicsChanged({"u": topic("another id", [1])}))
     assert shard.offsets() == {}
 
 
-def test_a_new_owner_that_does_not_know_a_topic_yet_forgets_nothing_of_it() -> None:
-    shard = Shard(t=1, u=1)
-    shard.commits_by("", t=1, u=1)
-    shard.topics = {"t": shard.topics["t"]}
-    shard.machine.step(Topics(shard.topics), shard.now_ms, shard.wall_ms)
-    other = Shard(AT_ONCE, t=1)
-    other.log = [record for record in shard.log if b"offset" in record[0] and record[1] is not None]
-    other.lead()
-    other.pass_time(59_000)
-    other.tell_topics(t=1, u=1)
-    other.pass_time(2_000)
-    assert other.offsets() == {("t", 0): 1, ("u", 0): 1}
-    other.lead()
-    other.tell_topics(t=1)
-    assert other.offsets() == {("t", 0): 1}
+def test_new_coordinator_keeps_the_offsets_of_unknown_topics_for_a_while():
+    shard = Shard({"t": 1, "u": 1})
+    shard.set_offsets({"t": 1, "u": 1})
+    successor = shard.successor({})
+    successor.advance(59_000)
+    assert len(successor.offsets()) == 2
+    successor.set_topics({"t": 1})
+    successor.advance(2_000)
+    assert successor.offsets() == {("t", 0): 1}
 
 
-def test_a_topic_that_stays_away_is_forgotten_after_all() -> None:
-    shard = Shard(t=1, u=1)
-    shard.commits_by("", t=1, u=1)
-    other = Shard(AT_ONCE, t=1)
-    other.log = list(shard.log)
-    other.lead()
-    other.pass_time(61_000)
-    assert other.offsets() == {("t", 0): 1}
-
-
-def test_much_is_forgotten_in_parts() -> None:
-    shard = Shard(t=2 * FORGET_MAX + 1)
-    offsets = [CommittedOffset(topic_id("t"), n, 1) for n in range(2 * FORGET_MAX + 1)]
-    shard.say(OffsetCommitRequest("g", "", 0, offsets))
-    shard.tell_topics()
-    shard.pass_time(1)
+def test_many_offsets_are_deleted_in_several_appends():
+    partitions = 2 * MAX_EXPIRED_RECORDS_PER_STEP + 1
+    shard = Shard({"t": partitions})
+    shard.call(OffsetCommitRequest("g", "", 0, [CommittedOffset(T, number, 1) for number in range(partitions)]))
+    shard.set_topics({})
+    shard.advance(10)
     assert shard.offsets() == {}
-    assert max(len(append.records) for append in shard.appends[2:]) <= FORGET_MAX
+    assert max(len(append.records) for append in shard.appends[1:]) == MAX_EXPIRED_RECORDS_PER_STEP
 
 
-# --- looking and deleting -------------------------------------------------------------------------------------------
+# Administration
 
 
-def test_groups_are_listed_and_described() -> None:
-    shard = Shard(t=2)
-    member = Member(shard, "a", "t", host="h", client_id="c", instance_id="i")
-    member.join()
-    member.commit(t_1=4)
-    shard.commits_by("", group="other", t=1)
-    shard.pass_time(300)
-    listed = {one.group_id: (one.state, one.members) for one in shard.say(ListGroupsRequest()).groups}
+def test_list_and_describe_groups():
+    shard = Shard({"t": 2})
+    only_member(shard, "t", host="h", client_id="c", instance_id="i").commit({("t", 1): 4})
+    shard.set_offsets({"t": 1}, group_id="other")
+    shard.advance(300)
+    listed = {group.group_id: (group.state, group.members) for group in shard.call(ListGroupsRequest(0)).groups}
     assert listed == {"g": ("Stable", 1), "other": ("Empty", 0)}
-    group = shard.say(DescribeGroupRequest("g"))
+    group = shard.describe()
     assert (group.state, group.assignor, group.coordinator, group.coordinator_epoch) == ("Stable", "uniform", 1, 1)
-    (one,) = group.members
-    assert (one.host, one.client_id, one.instance_id, one.topics, one.heard_ms) == ("h", "c", "i", ["t"], 300)
-    assert one.holds == one.target and one.holds[0].partitions == [0, 1] and one.revoking == []
-    assert [(o.partition, o.offset) for o in group.offsets] == [(1, 4)]
-    with pytest.raises(GroupNotFound):
-        shard.say(DescribeGroupRequest("nobody"))
+    assert [(offset.partition, offset.offset) for offset in group.offsets] == [(1, 4)]
+    (member,) = group.members
+    assert (member.host, member.client_id, member.instance_id, member.topics) == ("h", "c", "i", ["t"])
+    assert member.assigned == member.target and member.assigned[0].partitions == [0, 1] and member.revoking == []
+    assert member.since_heartbeat_ms == 300
+    with pytest.raises(errors.GroupNotFound):
+        shard.call(DescribeGroupRequest("missing"))
 
 
-def test_an_empty_group_can_be_deleted_and_one_in_use_cannot() -> None:
-    shard = Shard(t=1, u=1)
-    member = alone(shard, "t")
-    member.commit(t_0=5)
-    with pytest.raises(GroupNotEmpty):
-        shard.say(DeleteGroupRequest("g"))
-    member.heartbeat(-1)
-    shard.say(DeleteGroupRequest("g"))
-    assert shard.machine.state.groups == {} and shard.offsets() == {}
-    with pytest.raises(GroupNotFound):
-        shard.say(DeleteGroupRequest("g"))
+def test_only_an_empty_group_can_be_deleted():
+    shard = Shard({"t": 1})
+    member = only_member(shard, "t", instance_id="i")
+    member.commit_owned(5)
+    for stop in (lambda: member.heartbeat(LEAVE_STATIC_EPOCH), member.leave):
+        with pytest.raises(errors.GroupNotEmpty):
+            shard.call(DeleteGroupRequest("g"))
+        stop()
+    shard.call(DeleteGroupRequest("g"))
+    assert shard.machine.state.groups == {}
+    with pytest.raises(errors.GroupNotFound):
+        shard.call(DeleteGroupRequest("g"))
 
 
-def test_who_deletes_a_group_is_told_of_static_members_that_have_stopped() -> None:
-    shard = Shard(t=1)
-    member = Member(shard, "a", "t", instance_id="one")
-    member.join()
-    member.heartbeat(-2)
-    with pytest.raises(GroupNotEmpty):
-        shard.say(DeleteGroupRequest("g"))
-
-
-def test_single_offsets_can_be_deleted_where_nobody_reads() -> None:
-    shard = Shard(t=2, u=1)
-    shard.commits_by("", t=1, u=1)
-    alone(shard, "u")
-    with pytest.raises(GroupNotEmpty):
-        shard.say(DeleteGroupRequest("g", [GroupPartition(topic_id("u"), 0)]))
-    shard.say(DeleteGroupRequest("g", [GroupPartition(topic_id("t"), 0), GroupPartition(topic_id("t"), 1)]))
+def test_only_offsets_of_unsubscribed_topics_can_be_deleted():
+    shard = Shard({"t": 2, "u": 1})
+    shard.set_offsets({"t": 1, "u": 1})
+    only_member(shard, "u")
+    with pytest.raises(errors.GroupNotEmpty):
+        shard.call(DeleteGroupRequest("g", [GroupPartition(U, 0)]))
+    shard.call(DeleteGroupRequest("g", [GroupPartition(T, 0), GroupPartition(T, 1)]))
     assert shard.offsets() == {("u", 0): 1}

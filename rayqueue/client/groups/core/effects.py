@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple
 
-from rayqueue.protocol.groups import GroupCoordinatorAddress, GroupHeartbeat, GroupPartition
+from rayqueue.protocol.groups import GroupCoordinatorAddress, GroupHeartbeatRequest, GroupPartition
 
 
 class Member(NamedTuple):
@@ -75,7 +75,7 @@ class Changes(NamedTuple):
 
 
 class Find(NamedTuple):
-    """Ask a broker who serves the group; the answer is `on_found`. known: as in `FindGroupCoordinator`."""
+    """Ask a broker who serves the group; the answer is `on_found`. known: as in `FindGroupCoordinatorRequest`."""
 
     known: int
 
@@ -89,7 +89,7 @@ class Connect(NamedTuple):
 class Say(NamedTuple):
     """Send a heartbeat in the open exchange."""
 
-    heartbeat: GroupHeartbeat
+    heartbeat: GroupHeartbeatRequest
 
 
 class HangUp(NamedTuple):

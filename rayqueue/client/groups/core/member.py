@@ -56,15 +56,17 @@ from rayqueue.errors import (
     InvalidGroup,
     ProtocolError,
     RayQueueError,
+    StaleMemberEpoch,
+    UnknownMember,
     UnsupportedAssignor,
-    from_wire,
+    from_code,
 )
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,
     GroupCoordinatorAddress,
-    GroupHeartbeat,
+    GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupPartition,
 )
@@ -79,7 +81,7 @@ FINAL = (
     ProtocolError,
     UnsupportedAssignor,
 )
-FENCED = ("UnknownMember", "StaleMemberEpoch")
+FENCED = (UnknownMember.code, StaleMemberEpoch.code)
 
 # A coordinator that is away for less than this is not logged.
 WARN_AFTER_MS = 5_000
@@ -190,7 +192,7 @@ class MemberMachine(MemberState):
             self._urgent = self._urgent or not self.changes().revoke
 
     def _refused(self, response: GroupHeartbeatResponse, now_ms: int) -> None:
-        error = from_wire(response.error, response.message)
+        error = from_code(response.error, response.message)
         if isinstance(error, FINAL):
             self._fail(error)
         elif response.error not in FENCED:
@@ -314,7 +316,7 @@ class MemberMachine(MemberState):
         me = self.member
         goodbye = LEAVE_STATIC_EPOCH if me.instance_id else LEAVE_EPOCH
         epoch = goodbye if self.phase is Phase.LEAVING else self.epoch
-        beat = GroupHeartbeat(me.group_id, me.member_id, epoch, me.instance_id)
+        beat = GroupHeartbeatRequest(me.group_id, me.member_id, epoch, me.instance_id)
         if self._whole:
             beat.host, beat.client_id, beat.local_brokers = me.host, me.client_id, self.local_brokers
             beat.session_timeout_ms, beat.rebalance_timeout_ms = me.session_timeout_ms, me.rebalance_timeout_ms

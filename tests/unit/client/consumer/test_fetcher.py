@@ -207,7 +207,7 @@ def test_subscription_that_ends_for_want_of_a_leader_is_made_again(error: str) -
     bench = Bench()
     bench.assign()
     bench.run()
-    bench.tell(error=errors.BY_NAME[error].code, message="")
+    bench.tell(error=getattr(errors, error).code, message="")
     assert kinds(bench.run()) == ["Refresh"]
     assert bench.machine.error() is None
     bench.subscribed.clear()

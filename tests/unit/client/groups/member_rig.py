@@ -9,7 +9,7 @@ from rayqueue.client.groups.core.member import MemberMachine
 from rayqueue.protocol.groups import (
     AssignedTopic,
     GroupCoordinatorAddress,
-    GroupHeartbeat,
+    GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupPartition,
 )
@@ -55,7 +55,7 @@ class Rig:
                 backoff_ms=lambda failures: min(500, 20 * 2**failures),
             )
         )
-        self.said: list[GroupHeartbeat] = []
+        self.said: list[GroupHeartbeatRequest] = []
         self.effects: list[Effect] = []
 
     def plan(self) -> list[str]:

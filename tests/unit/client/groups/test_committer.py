@@ -36,7 +36,7 @@ class FakeCalls:
         self.gate = threading.Event()
         self.gate.set()
         self.reached = threading.Semaphore(0)
-        self.errors: list[str | list[str] | RayQueueError] = []
+        self.errors: list[int | list[int] | RayQueueError] = []
         self.closed = False
 
     def call(self, api: Any, request: Any, timeout_s: float) -> Any:
@@ -46,7 +46,7 @@ class FakeCalls:
         if isinstance(request, OffsetFetchRequest):
             assert request.partitions is not None
             return OffsetFetchResponse([CommittedOffset(one.topic_id, one.partition, 5) for one in request.partitions])
-        error = self.errors.pop(0) if self.errors else ""
+        error = self.errors.pop(0) if self.errors else 0
         if isinstance(error, RayQueueError):
             raise error
         count = len(request.offsets)
@@ -81,7 +81,7 @@ def test_a_commit_says_who_and_under_which_epoch() -> None:
     desk.committer.commit([at(4), at(5, 1)])
     [request] = desk.calls.asked
     assert (request.group_id, request.member_id, request.member_epoch) == ("g", "m", 3)
-    assert request.offsets == [at(4), at(5, 1)] and request.number == 1
+    assert request.offsets == [at(4), at(5, 1)] and request.sequence == 1
     desk.committer.commit([])
     assert len(desk.calls.asked) == 1
 
@@ -100,12 +100,12 @@ def test_what_is_asked_for_later_is_committed_later_and_under_the_epoch_of_then(
     first.result(WAIT_S), second.result(WAIT_S)
     assert desk.calls.commits == [1, 2, 3]
     assert [request.member_epoch for request in desk.calls.asked] == [3, 3, 9], "the second was asked for under 3"
-    assert [request.number for request in desk.calls.asked] == [1, 2, 3]
+    assert [request.sequence for request in desk.calls.asked] == [1, 2, 3]
 
 
 def test_errors_come_out_where_it_was_asked_for() -> None:
     desk = Desk()
-    desk.calls.errors = ["PartitionNotOwned", GroupCoordinatorNotAvailable("nobody")]
+    desk.calls.errors = [PartitionNotOwned.code, GroupCoordinatorNotAvailable("nobody")]
     with pytest.raises(PartitionNotOwned):
         desk.committer.commit([at(1)])
     later = desk.committer.commit_later([at(2)])
@@ -168,7 +168,7 @@ def test_what_waits_under_one_standing_is_committed_together_and_errors_go_to_wh
     assert desk.calls.reached.acquire(timeout=WAIT_S)
     waiting = [desk.committer.commit_later([at(n)]) for n in range(2, 50)]
     other = desk.committer.commit_later([at(7, 1)])
-    desk.calls.errors = ["", ["", "PartitionNotOwned"]]
+    desk.calls.errors = [0, [0, PartitionNotOwned.code]]
     desk.calls.gate.set()
     assert [one.result(WAIT_S) for one in [first, *waiting]] == [None] * 49
     with pytest.raises(PartitionNotOwned):

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.client.groups.core.effects import Phase
-from rayqueue.errors import AuthenticationError, BrokerNotAvailable, FencedInstance, GroupCoordinatorNotAvailable
+from rayqueue.errors import (
+    AuthenticationError,
+    BrokerNotAvailable,
+    FencedInstance,
+    GroupCoordinatorNotAvailable,
+    NotGroupCoordinator,
+    StaleMemberEpoch,
+    UnknownMember,
+)
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, LEAVE_STATIC_EPOCH, GroupCoordinatorAddress
 from tests.unit.client.groups.member_rig import Rig, Warn, part
 
@@ -107,8 +115,8 @@ def test_another_subscription_is_said_at_once_and_its_partitions_are_given_up() 
     assert not rig.machine.changes(), "it is told to hold it, but does not want it"
 
 
-@pytest.mark.parametrize("error", ["UnknownMember", "StaleMemberEpoch"])
-def test_fenced_it_loses_everything_and_joins_anew_in_another_exchange(error: str) -> None:
+@pytest.mark.parametrize("error", [UnknownMember.code, StaleMemberEpoch.code])
+def test_fenced_it_loses_everything_and_joins_anew_in_another_exchange(error: int) -> None:
     rig = Rig().joined(part(0), part(1))
     assert set(rig.answer(0, error=error, message="gone")) >= {"Tell", "HangUp", "Warn"}
     assert rig.machine.held == {} and rig.machine.phase is Phase.JOINING
@@ -129,7 +137,7 @@ def test_fenced_again_and_again_it_waits_ever_longer() -> None:
     rig = Rig().joined()
     waits = []
     for _ in range(4):
-        rig.answer(0, error="UnknownMember", message="gone")
+        rig.answer(0, error=UnknownMember.code, message="gone")
         begun = rig.now
         while rig.machine.next_deadline_ms() is not None and "Find" not in kinds_of(rig):
             rig.now = max(rig.now, rig.machine.next_deadline_ms() or 0)
@@ -172,7 +180,7 @@ def test_who_only_says_that_it_does_not_serve_the_group_does_not_prolong_the_ses
         assert rig.now <= begun + 10_500
         rig.open()
         rig.plan()
-        rig.answer(0, error="NotGroupCoordinator", message="ask again")
+        rig.answer(0, error=NotGroupCoordinator.code, message="ask again")
         rig.pass_ms(500)
     assert rig.now >= begun + 10_000
 
@@ -190,7 +198,7 @@ def test_a_coordinator_that_comes_back_in_time_finds_it_as_it_was() -> None:
 
 def test_a_coordinator_that_was_unlucky_is_named_when_another_is_asked_for() -> None:
     rig = Rig().joined()
-    rig.answer(1, error="NotGroupCoordinator", message="moved")
+    rig.answer(1, error=NotGroupCoordinator.code, message="moved")
     found = [effect for effect in rig.effects if type(effect).__name__ == "Find"]
     assert found[0].known == -1 and found[-1].known == 7  # type: ignore[union-attr]
 
@@ -276,7 +284,7 @@ def test_subscribed_while_it_leaves_it_comes_back() -> None:
 
 def test_the_older_of_two_with_one_instance_id_is_told_for_good() -> None:
     rig = Rig(instance_id="one").joined(part(0))
-    rig.answer(0, error="FencedInstance", message="another has it")
+    rig.answer(0, error=FencedInstance.code, message="another has it")
     assert isinstance(rig.machine.error, FencedInstance)
     assert rig.machine.changes().lost and rig.machine.next_deadline_ms() is None
     rig.machine.subscribe(["b"])
@@ -285,7 +293,7 @@ def test_the_older_of_two_with_one_instance_id_is_told_for_good() -> None:
 
 def test_who_was_refused_joins_again_once_it_has_left() -> None:
     rig = Rig(instance_id="one").joined(part(0))
-    rig.answer(0, error="FencedInstance", message="another has it")
+    rig.answer(0, error=FencedInstance.code, message="another has it")
     rig.machine.take_lost()
     rig.machine.leave(rig.now)
     assert rig.machine.phase is Phase.OUT and rig.machine.error is None
@@ -309,7 +317,7 @@ def test_until_the_reader_knows_what_is_lost_it_may_commit_nothing() -> None:
     """Though it is in again, and has been given the same partition: another may have read it on meanwhile."""
     rig = Rig().joined(part(0), epoch=4)
     assert rig.machine.reading_epoch == 4
-    rig.answer(0, error="UnknownMember", message="gone")
+    rig.answer(0, error=UnknownMember.code, message="gone")
     rig.open()
     rig.plan()
     rig.answer(9, [part(0)])

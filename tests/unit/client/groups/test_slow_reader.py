@@ -6,20 +6,21 @@ from collections.abc import Sequence
 
 from rayqueue.client.groups.core.effects import Connect, Find, Member, Say
 from rayqueue.client.groups.core.member import MemberMachine
-from rayqueue.groups.events import (
+from rayqueue.groups.assignors import TopicMetadata
+from rayqueue.groups.coordinator import (
     Append,
-    Appended,
-    Lead,
+    Committed,
+    Elected,
+    GroupCoordinatorConfig,
+    GroupCoordinatorShard,
     Loaded,
-    Opened,
     Push,
-    Reply,
     Request,
+    Respond,
+    StreamOpened,
     Tick,
-    TopicFacts,
-    Topics,
+    TopicsChanged,
 )
-from rayqueue.groups.machine import ShardMachine
 from rayqueue.protocol.groups import GroupCoordinatorAddress, GroupPartition
 
 TOPIC = b"t" * 16
@@ -39,9 +40,9 @@ class Group:
         self.polls: set[MemberMachine] = set()
         self._calls: list[MemberMachine] = []
         self._exchanges: list[MemberMachine] = []  # by number
-        self.shard = ShardMachine(0, 1)
-        facts = TopicFacts(TOPIC, tuple((1,) for _ in range(PARTITIONS)))
-        for event in (Topics({"t": facts}), Lead(1), Loaded()):
+        self.shard = GroupCoordinatorShard(1, GroupCoordinatorConfig())
+        facts = TopicMetadata(TOPIC, tuple((1,) for _ in range(PARTITIONS)))
+        for event in (TopicsChanged({"t": facts}), Elected(1), Loaded()):
             self.shard.step(event, self.now, self.now)
 
     def join(self, name: str) -> MemberMachine:
@@ -57,7 +58,7 @@ class Group:
         until = self.now + int(seconds * 1000)
         while True:
             self._settle()
-            machines: Sequence[MemberMachine | ShardMachine] = [*self.members, self.shard]
+            machines: Sequence[MemberMachine | GroupCoordinatorShard] = [*self.members, self.shard]
             deadlines = [at for at in (machine.next_deadline_ms() for machine in machines) if at is not None]
             self.now = max(self.now + 1, min([until, *deadlines]))
             if self.now >= until:
@@ -78,7 +79,7 @@ class Group:
                         member.on_found(GroupCoordinatorAddress(0, 1, "h", 1, "i", 1), self.now)
                     elif isinstance(effect, Connect):
                         self._exchanges.append(member)
-                        self._step(Opened("g", member.member.member_id, len(self._exchanges)))
+                        self._step(StreamOpened("g", member.member.member_id, len(self._exchanges)))
                         member.on_opened(self.now)
                     elif isinstance(effect, Say):
                         exchange = len(self._exchanges) - self._exchanges[::-1].index(member)
@@ -96,10 +97,10 @@ class Group:
     def _step(self, event: object) -> None:
         for effect in self.shard.step(event, self.now, self.now):  # type: ignore[arg-type]
             if isinstance(effect, Append):
-                self._step(Appended(effect.number))
-            elif isinstance(effect, Reply):
+                self._step(Committed(effect.number))
+            elif isinstance(effect, Respond):
                 self._calls[effect.call].on_response(effect.response, self.now)
-            elif isinstance(effect, Push) and (member := self._exchanges[effect.exchange - 1]) in self.members:
+            elif isinstance(effect, Push) and (member := self._exchanges[effect.stream - 1]) in self.members:
                 member.on_response(effect.response, self.now)
         self.shard.validate()
 

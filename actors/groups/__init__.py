@@ -1,1 +1,0 @@
-"""The group coordinator's parts: the shell around `rayqueue.groups`."""
