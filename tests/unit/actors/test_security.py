@@ -92,7 +92,8 @@ def test_listeners_and_replication_use_tls(tmp_path):
         wait_until(lambda: active.overview().metadata.topics[0].partitions[0].isr == [1])
         cluster.start_replica(0)
         wait_until(lambda: len(active.overview().metadata.topics[0].partitions[0].isr) == 2)
-        for actor in (active, cluster._brokers[0], cluster._replicas[0, 0]):
+        cluster.start_group_coordinator(0)
+        for actor in (active, cluster._brokers[0], cluster._replicas[0, 0], cluster._groups[0]):
             assert asyncio.run(request(actor.port)).incarnation == actor.incarnation
             with pytest.raises((errors.BrokerNotAvailable, errors.ProtocolError)):
                 asyncio.run(request(actor.port, tls=None))
