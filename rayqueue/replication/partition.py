@@ -25,7 +25,7 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -679,13 +679,13 @@ class Partition:
         assert log is not None and self._following
         if part.tombstone_horizon > max(log.end_offset, log.tombstone_horizon):
             # The leader has removed tombstones that this replica never received. Their keys would survive here.
-            self._rewrite_log(self._reset(log, 0, tombstone_horizon=part.tombstone_horizon))
+            self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
             return
         if batches:
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
                 # The leader's log starts inside this batch, but a log stores only whole batches.
-                self._rewrite_log(self._reset(log, first.base_offset, self.producers.snapshot(), batches))
+                self._rewrite_log(partial(self._reset, log, first.base_offset, self.producers.snapshot(), batches))
                 return
             try:
                 self._append_replicated(log, batches)
@@ -739,17 +739,17 @@ class Partition:
         log = self.log
         assert log is not None and self._following
         if divergence.epoch == NO_EPOCH:
-            self._rewrite_log(self._reset(log, divergence.offset, divergence.producers))
+            self._rewrite_log(partial(self._reset, log, divergence.offset, divergence.producers))
             return
         offset = self._divergence_point(log, divergence)
         if not 0 <= offset < log.end_offset:
             self.fetch_failed(OffsetOutOfRange(f"The leader reported a divergence at {offset}, outside of this log."))
         elif offset >= log.start_offset:
-            self._rewrite_log(self._truncate(log, offset))
+            self._rewrite_log(partial(self._truncate, log, offset))
         else:
             # Records below the start were committed, so the leader stems from an unclean election. Its records there
             # differ from those that were deleted here, and this replica must copy all of them.
-            self._rewrite_log(self._reset(log, 0))
+            self._rewrite_log(partial(self._reset, log, 0))
 
     def _divergence_point(self, log: Log, divergence: Divergence) -> int:
         epoch, end = _end_of_epoch(log, divergence.epoch)
@@ -757,19 +757,19 @@ class Partition:
         # then truncates to the end of its own previous epoch, and the next subscription compares that epoch.
         return min(end, divergence.offset) if epoch == divergence.epoch else end
 
-    def _rewrite_log(self, operation: Coroutine[Any, Any, None]) -> None:
+    def _rewrite_log(self, operation: Callable[[], Awaitable[None]]) -> None:
         """Runs a truncation or a reset. The replica neither follows nor changes its role in the meantime."""
         self._stop_fetching()
         self._busy = True
         self._context.spawn(self._run_rewrite(operation))
 
-    async def _run_rewrite(self, operation: Coroutine[Any, Any, None]) -> None:
+    async def _run_rewrite(self, operation: Callable[[], Awaitable[None]]) -> None:
         log = self.log
         assert log is not None
         failure = None
         try:
             async with self._log_lock:
-                await operation
+                await operation()
         except RayQueueError as error:
             failure = error
             self.producers.truncate(log.end_offset)  # The operation may have removed records before it failed.

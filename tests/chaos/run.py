@@ -21,7 +21,7 @@ from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.waiting import NotYet, pause, until
 from tests.chaos.world import World
-from tests.simulation.result import commit
+from tests.simulation.framework import commit
 
 TOPIC = "chaos"
 TOPIC_CONFIG = {"segment.bytes": 64 * 1024, "max.message.bytes": 4096}

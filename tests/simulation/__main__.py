@@ -18,14 +18,13 @@ from multiprocessing import get_context
 from typing import Any
 
 from tests.simulation import coordinators
+from tests.simulation.framework import Mutants, Result, planted
 from tests.simulation.groups import mutants as groups_mutants
 from tests.simulation.groups import simulation as groups
 from tests.simulation.partitions import mutants as partitions_mutants
 from tests.simulation.partitions import simulation as partitions
-from tests.simulation.planting import Mutants, planted
 from tests.simulation.quorum import mutants as quorum_mutants
 from tests.simulation.quorum import simulation as quorum
-from tests.simulation.result import Result
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,

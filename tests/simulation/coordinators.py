@@ -33,15 +33,9 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.raft.messages import Membership, PeerLost, Voter, first_entries
 from rayqueue.raft.raft import RaftConfig, RaftNode
-from rayqueue.testing.simulation.nemesis import Nemesis
-from rayqueue.testing.simulation.network import Network, between
-from rayqueue.testing.simulation.process import Process
-from rayqueue.testing.simulation.scheduler import Scheduler
-from rayqueue.testing.simulation.trace import Trace
-from tests.simulation.planting import Mutants
+from tests.simulation.framework import Mutants, Nemesis, Network, Process, Result, Scheduler, Trace, between, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node
-from tests.simulation.result import Result, problem_of
 from tests.unit.coordination.harness import FakeSchemas
 
 BROKER, ACTOR = "the broker", "the replica actor"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.coordinators import MUTANTS, Simulation
-from tests.simulation.planting import planted
-from tests.simulation.quick import soak_but
+from tests.simulation.framework import planted, soak_but
 
 # For each bug, the fault that exposes it fastest and a part of the resulting problem.
 CAUGHT = {

@@ -8,10 +8,9 @@ from typing import get_args
 import pytest
 
 from rayqueue.groups.coordinator import Event
+from tests.simulation.framework import planted, slow_but, soak_but
 from tests.simulation.groups.mutants import MUTANTS, RARE
 from tests.simulation.groups.simulation import MIN_COMMITS, MIN_FAULTS, Simulation
-from tests.simulation.planting import planted
-from tests.simulation.quick import slow_but, soak_but
 
 SEEDS_PER_TEST = 6
 SEEDS_PER_MUTANT = 40

@@ -1,4 +1,4 @@
-"""The transitions drawn at the top of a machine are those that it makes: all of them, and no others."""
+"""A state machine makes exactly the transitions that its module's docstring lists."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ import pytest
 
 from rayqueue.client.groups.core import member
 from rayqueue.client.producer.core import lanes
-from rayqueue.errors import AuthenticationError, BrokerNotAvailable
+from rayqueue.errors import AuthenticationError, BrokerNotAvailable, FencedInstance, UnknownMember
 from rayqueue.protocol.groups import LEAVE_EPOCH, GroupCoordinatorAddress
 from rayqueue.raft import raft
-from rayqueue.replication import follower
-from tests.simulation.partitions.simulation import Simulation as Partitions
 from tests.simulation.quorum.simulation import Simulation as Quorum
 from tests.unit.client.groups.member_rig import Rig, part
 from tests.unit.client.producer.test_delivery_simulation import World as Delivery
@@ -24,43 +22,39 @@ Transitions = set[tuple[str, str]]
 
 
 def role(value: Any) -> str:
-    return "follower" if value.name == "learner" else str(value.name)  # one that never stands for election
+    return "follower" if value.name == "learner" else str(value.name)  # A learner is a follower without a vote.
 
 
-def made_by(kind: type, attribute: str, named: Any, run: Any, monkeypatch: pytest.MonkeyPatch) -> Transitions:
-    """What the attribute of such machines goes through while `run` runs."""
+def record_transitions(
+    kind: type, attribute: str, named: Any, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> Transitions:
+    """Returns the changes of an attribute in all instances of a class during `run`."""
     made: Transitions = set()
 
-    def note(self: Any, name: str, value: Any) -> None:
+    def record(self: Any, name: str, value: Any) -> None:
         if name == attribute and hasattr(self, name) and getattr(self, name) is not value:
             made.add((named(getattr(self, name)), named(value)))
         object.__setattr__(self, name, value)
 
-    monkeypatch.setattr(kind, "__setattr__", note)
+    monkeypatch.setattr(kind, "__setattr__", record)
     run()
     return made
 
 
 def check(module: ModuleType, made: Transitions) -> None:
     rows = re.findall(r"^    ([a-z-]+) +([a-z-]+)  ", module.__doc__ or "", re.MULTILINE)
-    drawn = {row for row in rows if row != ("from", "to")}
-    from_any = {after for before, after in drawn if before == "any"}
-    assert {row for row in made if row[1] not in from_any} == {row for row in drawn if row[0] != "any"}
+    documented = {row for row in rows if row != ("from", "to")}
+    from_any = {after for before, after in documented if before == "any"}
+    assert {row for row in made if row[1] not in from_any} == {row for row in documented if row[0] != "any"}
     assert from_any <= {after for _, after in made}
 
 
 def test_raft_role_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
     run = lambda: [Quorum(seed).run() for seed in range(20)]  # noqa: E731
-    check(raft, made_by(raft.RaftNode, "role", role, run, monkeypatch))
+    check(raft, record_transitions(raft.RaftNode, "role", role, run, monkeypatch))
 
 
-@pytest.mark.slow
-def test_the_states_of_a_follower(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = lambda: [Partitions(seed).run() for seed in range(60)]  # noqa: E731
-    check(follower, made_by(follower.Follower, "state", lambda state: state.value, run, monkeypatch))
-
-
-def test_the_states_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_producer_batch_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
     def run() -> None:
         for seed in range(5):
             world = Delivery(seed)
@@ -68,23 +62,23 @@ def test_the_states_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
                 world.step()
 
     names = {lanes.WAITING: "waiting", lanes.IN_FLIGHT: "in-flight", lanes.DONE: "done"}
-    check(lanes, made_by(lanes.Batch, "state", names.get, run, monkeypatch))
+    check(lanes, record_transitions(lanes.Batch, "state", names.get, run, monkeypatch))
 
 
-def live(seed: int) -> None:
-    """A member to which anything happens at any time. In simulated groups some of it never does, or hardly ever."""
+def run_random_member(seed: int) -> None:
+    """Sends random events to a member. The group simulation reaches some of its transitions too rarely."""
     random, rig = Random(seed), Rig()
     machine = rig.machine
     address = GroupCoordinatorAddress(3, 1, "host", 9, "inc", rig.epoch)
-    gone = BrokerNotAvailable("gone")
+    unavailable = BrokerNotAvailable("unavailable")
     events = (
         lambda: machine.subscribe(["a"]),
         lambda: machine.leave(rig.now),
-        lambda: machine.on_found(random.choice((address, address, gone, AuthenticationError("token"))), rig.now),
+        lambda: machine.on_found(random.choice((address, address, unavailable, AuthenticationError("token"))), rig.now),
         lambda: machine.on_opened(rig.now),
-        lambda: machine.on_closed(gone, rig.now),
+        lambda: machine.on_closed(unavailable, rig.now),
         lambda: rig.answer(LEAVE_EPOCH if machine.phase is member.Phase.LEAVING else 1, [part(0)]),
-        lambda: rig.answer(0, error=random.choice(("UnknownMember", "FencedInstance")), message="refused"),
+        lambda: rig.answer(0, error=random.choice((UnknownMember.code, FencedInstance.code)), message="refused"),
         lambda: machine.take([part(0)]),
         lambda: machine.take_lost(),
         lambda: rig.pass_ms(random.choice((500, 50_000))),
@@ -94,6 +88,6 @@ def live(seed: int) -> None:
         rig.plan()
 
 
-def test_the_phases_of_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = lambda: [live(seed) for seed in range(20)]  # noqa: E731
-    check(member, made_by(member.MemberMachine, "phase", lambda phase: phase.name.lower(), run, monkeypatch))
+def test_group_member_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = lambda: [run_random_member(seed) for seed in range(20)]  # noqa: E731
+    check(member, record_transitions(member.MemberMachine, "phase", lambda phase: phase.name.lower(), run, monkeypatch))

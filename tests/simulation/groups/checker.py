@@ -21,8 +21,7 @@ from rayqueue.groups.coordinator import GroupCoordinatorShard
 from rayqueue.groups.group import ShardState
 from rayqueue.groups.records import EncodedRecord, OffsetKey, decode_record
 from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
-from rayqueue.testing.simulation.process import Process
-from rayqueue.testing.simulation.scheduler import Scheduler
+from tests.simulation.framework import Process, Scheduler
 
 
 class Consumer(Protocol):

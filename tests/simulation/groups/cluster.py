@@ -15,11 +15,7 @@ from rayqueue.groups.assignors import TopicMetadata
 from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.groups.records import EncodedRecord, OwnerKey, ShardOwner, encode_record
 from rayqueue.protocol.groups import GroupCoordinatorAddress
-from rayqueue.testing.simulation.clock import Clock
-from rayqueue.testing.simulation.network import Network
-from rayqueue.testing.simulation.process import Process
-from rayqueue.testing.simulation.scheduler import Scheduler
-from rayqueue.testing.simulation.trace import Trace
+from tests.simulation.framework import Clock, Network, Process, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
 
 BROKER_IDS = (1, 2, 3)

@@ -23,8 +23,7 @@ from rayqueue.protocol.groups import (
     OffsetFetchRequest,
     OffsetFetchResponse,
 )
-from rayqueue.testing.simulation.clock import Clock
-from rayqueue.testing.simulation.process import Process
+from tests.simulation.framework import Clock, Process
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Stream
 
 COMMIT_TIMEOUT_US = 2_500_000

@@ -11,7 +11,7 @@ from rayqueue.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.groups.records import Record
 from rayqueue.protocol.groups import GroupHeartbeatRequest
-from tests.simulation.planting import Mutants
+from tests.simulation.framework import Mutants
 
 _next_assignment = ConsumerGroup._next_assignment
 _heartbeat = ConsumerGroup.heartbeat

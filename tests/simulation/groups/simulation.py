@@ -10,12 +10,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from rayqueue.groups.group import ConsumerGroup
-from rayqueue.testing.simulation.nemesis import Injected, Nemesis
-from rayqueue.testing.simulation.process import Process
+from tests.simulation.framework import Injected, Nemesis, Process, Result, problem_of
 from tests.simulation.groups.checker import generation_of
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator
 from tests.simulation.groups.consumer import SimulatedConsumer
-from tests.simulation.result import Result, problem_of
 
 MIN_COMMITS = 60
 MIN_FAULTS = 8

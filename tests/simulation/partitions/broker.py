@@ -1,206 +1,339 @@
-"""A simulated broker with its replicas, which live and die together: registration, heartbeats, addresses."""
+"""A simulated machine with one replica actor.
+
+`ReplicaProcess` takes the place of `PartitionReplica`, which needs real threads, locks and sockets. It registers,
+follows the metadata log and maintains the clean-shutdown file in the same order. Everything below it is the real code.
+"""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Any
+import asyncio
+from typing import Any
 
 import msgspec
 
-from rayqueue.config.topic import TopicConfig
+from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.coordination.metadata import ClusterState
-from rayqueue.protocol.controller import BEAT_INTERVAL_MS
-from rayqueue.replication import events as ev
-from rayqueue.testing.simulation.clock import Clock
-from rayqueue.testing.simulation.process import Process
-from tests.simulation.partitions.coordinator import COORDINATOR, Answer, Batch, Beat, Register, Registered
-from tests.simulation.partitions.host import Host
-from tests.simulation.partitions.log import MemoryLog
-from tests.simulation.partitions.metadata import Metadata, registered
-from tests.simulation.partitions.stream import Packet, Stream
+from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
+from rayqueue.net.server import Server
+from rayqueue.protocol.api import Identity
+from rayqueue.protocol.controller import RegisterBroker, RegisterReplicaActor
+from rayqueue.protocol.replica import DataDirectory
+from rayqueue.replication.apis import ReplicaApis
+from rayqueue.replication.context import ReplicaContext
+from rayqueue.replication.replica_manager import ReplicaManager, partition_directory
+from rayqueue.storage.log import QUARANTINE_SUFFIX
+from tests.simulation.framework import Clock, Trace
+from tests.simulation.partitions.checker import Checker
+from tests.simulation.partitions.coordinator import (
+    COORDINATOR,
+    HEARTBEAT_INTERVAL_US,
+    TOPIC_ID,
+    Coordinator,
+    Disconnected,
+    Heartbeat,
+    MetadataBatch,
+    Request,
+    Response,
+)
+from tests.simulation.partitions.event_loop import EventLoop, Killed
+from tests.simulation.partitions.file_system import SimulatedFiles
+from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 
-if TYPE_CHECKING:
-    from tests.simulation.partitions.world import World
+TOPIC = "t"
+DIRECTORY = "/broker"
+MEMBER_TOKEN = "member"
+WALL_CLOCK_START_MS = 1_700_000_000_000
+MAX_STARTUP_US = 60_000
 
-BEAT_US = BEAT_INTERVAL_MS * 1000
-SLOWEST_REGISTRATION_US = 60_000
+
+def broker_registration(broker_id: int, incarnation: str) -> RegisterBroker:
+    """Returns the registration of a broker with one slot."""
+    return RegisterBroker(broker_id, f"directory {broker_id}", incarnation, "host", broker_id, f"node {broker_id}", 1)
 
 
-class Request(msgspec.Struct, frozen=True):
-    """A produced batch, from a client."""
-
-    client: str
-    number: int
-    partition: int
-    acks: int
-    batch: Any
-
-    def __str__(self) -> str:
-        return f"{self.client} {self.number}"
+def log_directory(index: int) -> str:
+    """Returns the directory of a partition on any broker."""
+    return partition_directory(DIRECTORY, TOPIC, TOPIC_ID, index)
 
 
 class Broker:
-    """One machine.
+    """A machine. Its disk and its clean-shutdown file outlive its processes.
 
     Attributes:
-        tainted: partitions that have lost what was not durable, until they are in sync again.
-        registered_at: index of the metadata log after the registration of this process; None: not answered yet.
+        starts: The number of processes that have been started.
+        disk_latency_us: The maximum duration of an operation on the write pool, or None while the disk hangs.
+        loops: The event loops of all its processes. The last one is the current one.
     """
 
-    def __init__(self, world: World, broker_id: int, partitions: int) -> None:
-        self.world, self.broker_id = world, broker_id
-        scheduler, random = world.scheduler, world.random
-        self.clock = Clock(scheduler, random.uniform(0.97, 1.03), random.randrange(100_000))
-        self.hosts = [Host(world, self, partition) for partition in range(partitions)]
-        self.streams: list[Stream] = []
-        self.tainted: set[int] = set()
-        self.starts = 0
-        self.incarnation = f"{broker_id}.0"
-        self.alive = self.paused = False
-        self._unclean = False
-        self.registered_at: int | None = None
-        world.network.attach(broker_id, self._heard)
+    process: ReplicaProcess
+
+    def __init__(
+        self, broker_id: int, network: TcpNetwork, trace: Trace, coordinator: Coordinator, checker: Checker
+    ) -> None:
+        self.broker_id = broker_id
+        self.network, self.scheduler, self.random = network, network.scheduler, network.random
+        self.trace = trace
+        self.checker = checker
+        self.coordinator = coordinator
+        self.clock = Clock(self.scheduler, wall_offset_ms=WALL_CLOCK_START_MS)
+        self.files = SimulatedFiles(self.random, self.clock.wall_ms)
+        self.files.format(DIRECTORY)
+        self.files.on_rename = self._directory_renamed
+        self.replicas = [replica for (owner, _), replica in checker.replicas.items() if owner == broker_id]
+        self.shutdown_state = ShutdownState()
+        self.boots = self.starts = 0
+        self.normal_disk_latency_us = self.random.choice((2_000, 2_000, 20_000))
+        self.disk_latency_us: int | None = self.normal_disk_latency_us
+        self.loops: list[EventLoop] = []
+        network.attach(broker_id, lambda message: self.process.receive(message))
+
+    def __str__(self) -> str:
+        return f"{self.broker_id}.{self.starts}"
 
     @property
-    def processes(self) -> list[Process]:
-        """The threads of its process, those of its replicas first."""
-        return [*(host.process for host in self.hosts), self.metadata.process]
+    def alive(self) -> bool:
+        return bool(self.loops) and self.loops[-1].alive
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    @property
+    def running(self) -> bool:
+        return self.alive and not self.loops[-1].paused
 
-    def start(self, config: TopicConfig) -> None:
-        """A new process."""
-        self.starts += 1
-        self.incarnation = f"{self.broker_id}.{self.starts}"
-        self.alive, self.paused, self.registered_at = True, False, None
-        self.metadata = Metadata(self)
-        for host in self.hosts:
-            host.start(config, self.incarnation)
-        delay_us = self.world.random.randint(1_000, SLOWEST_REGISTRATION_US)
-        self.world.scheduler.after(delay_us, partial(self._register, self.starts))
+    @property
+    def leaderships(self) -> int:
+        """The number of partitions that its process believes to lead."""
+        return sum(partition.leader is not None for partition in self.process.partitions) if self.alive else 0
 
-    def _register(self, start: int) -> None:
-        """Until the coordinator has answered."""
-        if not self.alive or start != self.starts or self.registered_at is not None:
-            return
-        if not self.paused:
-            self._send(Register(self.broker_id, self.incarnation, self.started_uncleanly()))
-        self.world.scheduler.after(4 * SLOWEST_REGISTRATION_US, partial(self._register, start))
+    def start(self) -> None:
+        """Starts a process, unless one is alive."""
+        if not self.alive:
+            self.starts += 1
+            self.files.frozen = False
+            self.loops.append(EventLoop(self.scheduler, self.random))
+            self.process = ReplicaProcess(self, self.loops[-1])
+            self.trace.add(self, "Started")
 
-    def started_uncleanly(self) -> bool:
-        """What it says when it registers (`StartMark`): the machine went down, and nobody has heard of that."""
-        return self._unclean
-
-    def is_mine(self, state: ClusterState) -> bool:
-        """What the metadata log says is for a process when it knows of that process, and not of one before."""
-        return registered(state, self.broker_id) == self.incarnation
-
-    def start_anew(self) -> None:
-        """The metadata log has another process in this one's place: one that is over, for they are started one after
-        the other, and was heard late. Nothing of this one is taken any more: it ends, and another is started."""
-        self.kill()
-        self.world.scheduler.after(self.world.random.randint(1_000, 50_000), partial(self._start_once, self.starts))
-
-    def _start_once(self, starts: int) -> None:
-        if not self.alive and starts == self.starts:
-            self.start(self.world.config)
-
-    def _beat(self, start: int) -> None:
-        if not self.alive or start != self.starts:
-            return
-        if not self.paused:
-            self._send(Beat(self.broker_id, self.incarnation, self.metadata.index))
-        self.world.scheduler.after(BEAT_US, self._beat, start)
-
-    def _send(self, message: Any) -> None:
-        self.world.network.send(self.broker_id, COORDINATOR, message)
+    def restart_soon(self, max_delay_us: int = 50_000) -> None:
+        """Starts the next process after a random delay, unless another one is started earlier."""
+        starts = self.starts
+        self.scheduler.after(self.random.randint(1_000, max_delay_us), lambda: starts == self.starts and self.start())
 
     def kill(self) -> None:
-        """The processes die; the page cache lives."""
-        self.alive = self.paused = False
-        for process in self.processes:
-            process.end()
-        self.break_streams(20_000)
+        """Kills the process. The kernel keeps its page cache and closes its connections."""
+        if self.alive:
+            self._end_process("Killed")
+            for transport in self.network.transports(self.broker_id):
+                transport.shut_down()
+            self.network.send(self.broker_id, COORDINATOR, Disconnected(str(self)))
 
-    def lose_power(self, disk_too: bool = False) -> int:
-        """The machine dies, and what was not durable; or all of it. How many batches are gone."""
-        self.kill()
-        lost = 0
-        for host in self.hosts:
-            end, safe = host.log.end, host.config.flush_messages == 1 and not disk_too
-            if disk_too:
-                lost += len(host.log.batches)
-                host.log = MemoryLog()
-            else:
-                lost += host.log.lose_power(self.world.random)
-            # Where every ack was of something durable the tail that is lost is nobody's (`coordination.unclean`).
-            if not safe and (disk_too or host.log.end < end):
-                self.tainted.add(host.partition)
-        self._unclean = True
-        return lost
+    def lose_power(self, may_lose_acknowledged: bool) -> None:
+        """Stops the machine without notice to its peers, and loses a part of what is not durable."""
+        self._end_process("Lost power")
+        for transport in self.network.transports(self.broker_id):
+            transport.break_silently()
+        self.boots += 1
+        self.files.lose_power()
+        if may_lose_acknowledged:
+            for replica in self.replicas:
+                replica.lost_in_start, replica.recovering = self.starts, True
 
-    def lose_records(self) -> int:
-        """Its disk has less than was durable, and each replica will find that. How many batches are gone."""
-        lost = 0
-        for host in self.hosts:
-            batches = len(host.log.batches)
-            host.log.truncate(self.world.random.choice([host.log.start, *(b.base_offset for b in host.log.batches)]))
-            if len(host.log.batches) < batches:
-                host.log.is_short = True
-                self.tainted.add(host.partition)
-                lost += batches - len(host.log.batches)
-        return lost
+    def lose_disk(self) -> None:
+        """Stops the machine and replaces its disk by an empty one."""
+        self.lose_power(may_lose_acknowledged=True)
+        self.files.format(DIRECTORY)
+        self.shutdown_state = ShutdownState()
+        for replica in self.replicas:
+            replica.damaged, replica.start, replica.end = False, 0, 0
 
-    def write_back(self) -> None:
-        """The kernel has written all that it had in its page cache; the process does not know."""
-        for host in self.hosts:
-            host.log.flushed_end = host.log.end
+    def _end_process(self, reason: str) -> None:
+        self.trace.add(self, reason)
+        self.process.loop.kill()
+        self.files.frozen = True
 
-    def joined(self, partition: int, incarnation: str) -> None:
-        """The coordinator has taken it into the ISR: whatever it had lost, it has again, if that was after the loss."""
-        if self.alive and incarnation == self.incarnation:
-            self.tainted.discard(partition)
+    def _directory_renamed(self, source: str, target: str) -> None:
+        for replica in self.replicas:
+            directory, partition = log_directory(replica.index), replica.partition
+            is_hosted = partition in self.process.partitions
+            if source == directory and is_hosted and partition.suspect:
+                self.checker.quarantining(replica)
+            elif source == directory:
+                replica.damaged, replica.start, replica.end = False, 0, 0
+            elif source == directory + QUARANTINE_SUFFIX:
+                self.checker.deleting_quarantine(replica)
 
-    def pause(self) -> None:
-        """SIGSTOP."""
-        self.paused = True
-        for process in self.processes:
-            process.pause()
 
-    def resume(self) -> None:
-        """SIGCONT."""
-        self.paused = False
-        for process in self.processes:
-            process.resume()
+class ReplicaProcess:
+    """One incarnation of a replica actor.
 
-    def break_streams(self, slowest_us: int) -> None:
-        """All connections of this machine."""
-        for broker in self.world.brokers.values():
-            broker.streams = [stream for stream in broker.streams if any(stream.open)]
-            for stream in broker.streams:
-                if self.broker_id in (stream.follower.broker_id, stream.leader):
-                    stream.break_soon(slowest_us)
+    Attributes:
+        delayed_metadata: While this is a list, it collects the batches of the metadata log instead of applying them.
+    """
 
-    # --- what it hears -----------------------------------------------------------------------------------------------
+    def __init__(self, broker: Broker, loop: EventLoop) -> None:
+        self.loop = loop
+        self.incarnation = str(broker)
+        self.manager: ReplicaManager | None = None
+        self.delayed_metadata: list[MetadataBatch] | None = None
+        self._broker = broker
+        self._state = ClusterState()
+        self._index = 0
+        self._log_failed = False
+        self._stopping = False
+        self._shutdown_state = ShutdownState()
+        self._shutdown_file_lock = asyncio.Lock()
+        loop.executor_delay_us = self._executor_delay_us
+        loop.after_step = self._check_invariants
+        self._main = loop.spawn(self._run())
 
-    def _heard(self, message: Any) -> None:
-        kind = type(message)
-        if kind is Packet:
-            stream = message.stream
-            host = self.hosts[stream.follower.partition]
-            stream.arrived(message, host.deliver, host.process)
-        elif not self.alive:
+    @property
+    def partitions(self) -> list[Any]:
+        return [] if self.manager is None else list(self.manager.partitions.values())
+
+    async def _run(self) -> None:
+        broker, broker_id = self._broker, self._broker.broker_id
+        await asyncio.sleep(broker.random.randint(1_000, MAX_STARTUP_US) / 1e6)
+        state = broker.shutdown_state = self._shutdown_state = broker.shutdown_state.restarted(str(broker.boots), 0)
+        context = ReplicaContext(
+            broker_id, self.incarnation, broker.coordinator.config, broker.files, lambda: broker.clock.wall_ms() / 1000
+        )
+        connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
+        manager = self.manager = ReplicaManager(context, DIRECTORY, 0, connector, self._call, self._on_log_failure)
+        manager.unclean_start = not state.recovered
+        manager._cleaner.throttle = self._interrupt_cleaner
+        identity = Identity("replica", "", broker_id, self.incarnation)
+        self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN)
+        ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
+        broker.network.listeners[broker_id] = self.loop, self._server
+
+        # The manager must ignore metadata from before its registration, which belongs to the previous process.
+        manager.apply_metadata(broker.coordinator.state, [], True)
+        self.loop.spawn(self._register(broker_registration(broker_id, self.incarnation)))
+        await self._register(
+            RegisterReplicaActor(broker_id, 0, self.incarnation, "host", broker_id, 1, state.unclean, state.incarnation)
+        )
+        self._update_shutdown_state(unclean=False, incarnation=self.incarnation)
+        self._send_heartbeat()
+
+    async def _register(self, request: Any) -> None:
+        while True:
+            try:
+                await self._call(None, request, 1.0)
+                return
+            except ProcessReplaced:
+                self._exit_replaced()
+                await self.loop.create_future()
+            except RayQueueError:
+                await asyncio.sleep(0.02)
+
+    def _exit_replaced(self) -> None:
+        """Restarts, because a late registration of a dead process has replaced this one."""
+        self._broker.kill()
+        self._broker.restart_soon()
+
+    async def stop(self) -> None:
+        """Shuts down cleanly."""
+        self._stopping = True
+        self._main.cancel()
+        if self.manager is not None:
+            self._server.close()
+            del self._broker.network.listeners[self._broker.broker_id]
+            if await self.manager.close():
+                await self._update_shutdown_state(stopped=True, recovered=True)
+        self._broker.kill()
+
+    # The connection to the coordinator
+
+    async def _call(self, api: Any, request: Any, timeout_s: float) -> Any:
+        """Sends a request to the controller. A lost message looks like a connection that breaks after a while."""
+        broker, future = self._broker, self.loop.create_future()
+
+        def respond(response: Any) -> None:
+            if not future.done():
+                future.set_result(response)
+
+        broker.network.send(broker.broker_id, COORDINATOR, Request(broker.broker_id, request, respond))
+        timer = self.loop.call_later(broker.random.uniform(0.05, 0.5), respond, BrokerNotAvailable("No response."))
+        response = await future
+        timer.cancel()
+        if isinstance(response, RayQueueError):
+            raise response
+        return response
+
+    def _send_heartbeat(self) -> None:
+        broker_id = self._broker.broker_id
+        if not self._stopping:
+            self._broker.network.send(broker_id, COORDINATOR, Heartbeat(broker_id, self.incarnation, self._index))
+            self.loop.call_later(HEARTBEAT_INTERVAL_US / 1e6, self._send_heartbeat)
+
+    def receive(self, message: Response | MetadataBatch) -> None:
+        """Handles a message from the coordinator."""
+        if isinstance(message, Response):
+            self.loop.call_soon(message.respond, message.response)
+        elif self.delayed_metadata is not None:
+            self.delayed_metadata.append(message)
+        elif message.incarnation == self.incarnation:
+            self.loop.call_soon(self._load_metadata, message)
+
+    def release_metadata(self) -> None:
+        """Applies the delayed batches, one after the other."""
+        batches, self.delayed_metadata = self.delayed_metadata or [], None
+        for position, batch in enumerate(batches):
+            self._broker.scheduler.after(position * 5_000, self.receive, batch)
+
+    def _load_metadata(self, batch: MetadataBatch) -> None:
+        manager = self.manager
+        if manager is None or self._stopping or not batch.start <= self._index < batch.end:
             return
-        elif kind is Batch:
-            self.metadata.process.post(message)
-        elif kind is Request:
-            self.hosts[message.partition].process.post(ev.Produce(message, message.acks, message.batch))
-        elif kind is Answer:
-            if message.asked.incarnation == self.incarnation:
-                self.hosts[message.asked.partition].process.post(message)
-        elif kind is Registered and message.incarnation == self.incarnation and not self.paused:
-            if message.index < 0:
-                self.start_anew()
-            elif self.registered_at is None:
-                self.registered_at, self._unclean = message.index, False
-                self._beat(self.starts)
+        is_snapshot = not batch.start
+        records = list(batch.records if is_snapshot else batch.records[self._index - batch.start :])
+        if is_snapshot:
+            self._state = ClusterState()
+        self._state.replay_all(records)
+        self._index = batch.end
+        self._broker.trace.add(self.incarnation, f"Loaded the metadata log up to index {batch.end}")
+        if self._state.incarnation_of((self._broker.broker_id, 0)) != self.incarnation:
+            self._exit_replaced()
+            return
+        manager.apply_metadata(self._state, records, is_snapshot)
+        manager.when_opened(self._logs_opened)
+
+    # The clean-shutdown file
+
+    def _logs_opened(self) -> None:
+        if self.manager.unclean_start and all(partition.log is not None for partition in self.partitions):
+            self.manager.unclean_start = False
+            self._update_shutdown_state(recovered=True)
+
+    def _on_log_failure(self) -> None:
+        self._log_failed = True
+        self._update_shutdown_state()
+
+    def _update_shutdown_state(self, **changes: Any) -> asyncio.Task[None]:
+        if self._log_failed:
+            changes["unclean"] = True
+        state = self._shutdown_state = msgspec.structs.replace(self._shutdown_state, **changes)
+
+        async def write() -> None:
+            async with self._shutdown_file_lock:
+                await self.loop.run_in_executor(None, setattr, self._broker, "shutdown_state", state)
+
+        return self.loop.spawn(write())
+
+    # Threads
+
+    def _executor_delay_us(self, executor: Any) -> int | None:
+        broker = self._broker
+        is_write = self.manager is not None and executor is self.manager.context.write_pool
+        limit_us = broker.disk_latency_us if is_write else broker.normal_disk_latency_us
+        return None if limit_us is None else int(broker.random.random() * limit_us)
+
+    def _interrupt_cleaner(self, size: int) -> None:
+        """Lets the whole simulation continue in the middle of a compaction, where the real cleaner would sleep."""
+        broker = self._broker
+        if broker.random.random() < 0.1:
+            broker.scheduler.sleep(broker.random.randint(1, 20_000))
+            if not self.loop.alive:
+                raise Killed
+
+    def _check_invariants(self) -> None:
+        for partition in self.partitions:
+            self._broker.checker.observe(partition)

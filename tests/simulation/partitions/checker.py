@@ -1,182 +1,322 @@
-"""What must hold of replicated partitions at every moment, checked after every event. Fails with AssertionError.
+"""The invariants of replicated partitions. A violation raises `AssertionError`.
 
-White box: at most one leader acks in an epoch; a leader holds all below the true high watermark; logs
-agree below it; no (epoch, offset) stands for two batches; the ISR a leader counts contains the coordinator's, and every
-member of that holds all that is committed; a replica's high watermark never falls but with a truncation below it.
-Black box: what was acked is committed, at the offset that was said, and once; consumers read what is committed.
+The checker keeps the *committed log* of each partition, which grows whenever a leader's high watermark passes its end.
+
+* Only one process leads in a leader epoch, and an epoch and an offset identify one record.
+* A new leader and every member of the ISR have all committed records.
+* The ISR that a leader waits for includes the controller's ISR.
+* A high watermark decreases only with a truncation, and a log equals the committed log below it.
+* A producer's batches are committed once and in order, and `acks=all` is acknowledged only after the commit.
+* Consumers read only committed records, and skip only those that compaction may remove.
+* A log has the latest committed value of each key, so a deleted key never returns.
+* A replica quarantines its log only outside the ISR, and deletes the quarantine only if a complete copy exists.
+
+An unclean election can lose committed records. After one, only the checks that do not use the committed log continue.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
-from rayqueue.protocol.batch_header import NO_PRODUCER, BatchHeader
-from rayqueue.replication import events as ev
-from rayqueue.replication.leader import Leader
-from tests.simulation.partitions.broker import Request
-from tests.simulation.partitions.log import MemoryLog
+import pyarrow as pa
 
-if TYPE_CHECKING:
-    from tests.simulation.partitions.host import Host
-    from tests.simulation.partitions.world import World
+from rayqueue.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.protocol.batch_header import NO_PRODUCER, SPARSE_BATCH, unpack_headers
+from rayqueue.protocol.batches import decode, unpack_entries
+from rayqueue.protocol.ipc import LogBatch
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA
+from rayqueue.replication.partition import Partition
+from rayqueue.storage.log import Log
+from tests.simulation.framework import Trace
+from tests.simulation.partitions.coordinator import Coordinator
+
+# A key and a value. The value of a tombstone is None.
+KeyValue = tuple[bytes, bytes | None]
+
+
+class LogRecord(NamedTuple):
+    leader_epoch: int
+    producer_id: int
+    producer_epoch: int
+    sequence: int
+    key_value: KeyValue
+
+
+@dataclass
+class Replica:
+    """What the checker knows about one replica. It survives restarts of the broker.
+
+    Attributes:
+        records: The record that was last appended at each offset. Only those from `start` up to `end` exist.
+        damaged: A fault has changed the files, and they have not been quarantined.
+        lost_in_start: The number of the broker's start in which a power loss may have removed acknowledged records.
+            It is reset to 0 when a later process has registered, which informs the controller.
+        recovering: The replica was damaged or lost records, and has not been a complete member of the ISR since.
+    """
+
+    broker_id: int
+    index: int
+    records: list[LogRecord | None] = field(default_factory=list)
+    start: int = 0
+    end: int = 0
+    damaged: bool = False
+    lost_in_start: int = 0
+    recovering: bool = False
+    partition: ObservedPartition | None = None
+
+    def __str__(self) -> str:
+        return f"Replica {self.broker_id} of partition {self.index} (offsets {self.start} to {self.end})"
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the replica must have all records that the controller believes it to have."""
+        return not self.damaged and not self.lost_in_start
+
+
+class History:
+    """Everything that the leaders of one partition have appended and committed.
+
+    Attributes:
+        deletable: The offset below which records may be deleted.
+        had_unclean_election: Whether `committed` has stopped being the truth.
+    """
+
+    def __init__(self) -> None:
+        self.committed: list[LogRecord] = []
+        self.appended: dict[tuple[int, int], LogRecord] = {}  # By leader epoch and offset.
+        self.leaders: dict[int, str] = {}  # The incarnation that led each epoch.
+        self.last_offsets: dict[bytes, int] = {}  # By key.
+        self.last_sequences: dict[int, tuple[int, int]] = {}  # The epoch and the sequence, by producer id.
+        self.deletable = 0
+        self.had_unclean_election = False
+
+    def commit(self, record: LogRecord) -> None:
+        if record.producer_id != NO_PRODUCER:
+            epoch, sequence = self.last_sequences.get(record.producer_id, (-1, -1))
+            expected = (epoch, sequence + 1) if record.producer_epoch <= epoch else (record.producer_epoch, 0)
+            actual = self.last_sequences[record.producer_id] = record.producer_epoch, record.sequence
+            assert actual == expected, f"{record} is a duplicate or is out of order. Expected {expected}."
+        self.last_offsets[record.key_value[0]] = len(self.committed)
+        self.committed.append(record)
 
 
 class Checker:
-    """Sees all replicas at once.
+    """Observes all replicas, the controller and the clients.
 
     Attributes:
-        committed: per partition, the true log below the true high watermark (the highest that any leader announced).
-        acked: batches acked to acks=all.
+        produced: The records of each batch that a producer has built, by the body of its Arrow message.
+        compacted: Whether the topic is compacted.
+        counts: The number of acknowledgements, truncations and other events.
     """
 
-    def __init__(self, world: World, partitions: int) -> None:
-        self._world = world
-        self.committed = [MemoryLog() for _ in range(partitions)]
-        self.acked = self.read = self.truncations = 0
-        self._batches: dict[tuple[int, int, int], BatchHeader] = {}
-        self._sequences: set[tuple[int, int, int, int]] = set()
-        self._leaders: dict[tuple[int, int], str] = {}
+    def __init__(self, coordinator: Coordinator, trace: Trace, compacted: bool) -> None:
+        self.histories = [History() for _ in coordinator.partitions]
+        self.replicas = {
+            (broker_id, index): Replica(broker_id, index)
+            for broker_id in coordinator.state.brokers
+            for index in range(len(self.histories))
+        }
+        self.produced: dict[bytes, list[KeyValue]] = {}
+        self.compacted = compacted
+        self.counts = Counter(dict.fromkeys(("acks", "reads", "truncations", "quarantines"), 0))
+        self._coordinator = coordinator
+        self._trace = trace
+        coordinator.on_commit = self._metadata_committed
 
-    # --- replicas ----------------------------------------------------------------------------------------------------
+    # Replicas
 
-    def stepped(self, host: Host) -> None:
-        """A replica has taken an event."""
-        machine = host.machine
-        machine.validate()
-        role = machine.role
-        if type(role) is Leader:
-            state = self._world.coordinator.partitions[host.partition]
-            if state.leader_epoch == role.leader_epoch and state.leader == host.broker_id:
-                assert role.in_sync.maximal.issuperset(state.isr), (
-                    f"{_name(host)} counts {sorted(role.in_sync.maximal)}, the ISR is {state.isr}"
+    def appending(self, partition: ObservedPartition, batches: list[LogBatch]) -> None:
+        """Records batches before they are written, because a crash during the write can leave some of them."""
+        replica, history = partition.replica, self.histories[partition.index]
+        base_offset = batches[0].header.base_offset
+        replica.records[base_offset:] = [None] * (base_offset - len(replica.records))
+        for batch in batches:
+            header = batch.header
+            epoch, offsets = header.leader_epoch, range(header.base_offset, header.last_offset + 1)
+            if header.attributes & SPARSE_BATCH:
+                replica.records += [history.appended[epoch, offset] for offset in offsets]
+                continue
+            for offset, key_value in zip(offsets, self.produced[bytes(batch.body)], strict=True):
+                sequence = header.base_sequence + offset - header.base_offset
+                record = LogRecord(epoch, header.producer_id, header.producer_epoch, sequence, key_value)
+                assert partition.leader or history.appended[epoch, offset] == record, (
+                    f"{replica} replicates {record} at offset {offset}, but that epoch has another record there."
                 )
+                history.appended[epoch, offset] = record
+                replica.records.append(record)
 
-    def elected(self, host: Host) -> None:
-        """A replica begins to lead: it must hold all that was ever committed, unless it is deposed already."""
-        self._only_leader(host)
-        if self._world.coordinator.partitions[host.partition].leader_epoch == host.machine.leader_epoch:
-            self._holds(host, 0, "leads")
-            host.broker.tainted.discard(host.partition)  # what it lost was nobody's
+    def observe(self, partition: ObservedPartition) -> None:
+        """Checks a replica after its process has run."""
+        replica, log, leader = partition.replica, partition.log, partition.leader
+        if log is None or log.closed:
+            return
+        history, record = self.histories[partition.index], self._coordinator.partitions[partition.index]
+        if (log.start_offset, log.end_offset) != (replica.start, replica.end):
+            has_shrunk = log.end_offset < replica.end
+            replica.start, replica.end = log.start_offset, log.end_offset
+            self._trace.add(partition.incarnation, str(replica))
+            assert replica.start <= history.deletable, f"{replica} has deleted records that it must keep."
+            if has_shrunk:
+                self.counts["truncations"] += 1
+                self._check_isr(record)
+        if leader is None:
+            return
+        is_current = record.leader_epoch == partition.leader_epoch
+        if history.leaders.get(partition.leader_epoch) != partition.incarnation:
+            first = history.leaders.setdefault(partition.leader_epoch, partition.incarnation)
+            assert first == partition.incarnation, f"{first} and {partition.incarnation} led in the same epoch."
+            if is_current:
+                self._check_complete(replica, "leads")
+                if self.compacted and not replica.damaged:
+                    self.check_content(replica, log)
+        if is_current:
+            assert leader.maximal_isr.issuperset(record.isr), (
+                f"{replica} waits for {sorted(leader.maximal_isr)}, but the ISR is {record.isr}."
+            )
 
-    def _only_leader(self, host: Host) -> None:
-        key = (host.partition, host.machine.leader_epoch)
-        other = self._leaders.setdefault(key, host.incarnation)
-        assert other == host.incarnation, f"{host.incarnation} and {other} both lead {key}"
-
-    def _holds(self, host: Host, begin: int, verb: str) -> None:
-        committed = self.committed[host.partition]
-        begin = max(begin, host.log.start)
-        assert host.log.between(begin, committed.end) == committed.between(begin, committed.end), (
-            f"{_name(host)} {verb} without all that is committed below {committed.end}: its log ends at {host.log.end}"
+    def high_watermark_moved(self, partition: ObservedPartition, old: int, new: int) -> None:
+        """Checks a new high watermark, and extends the committed log if it belongs to a leader."""
+        self.observe(partition)
+        replica, history = partition.replica, self.histories[partition.index]
+        if old != new:
+            self._trace.add(partition.incarnation, f"The high watermark of partition {partition.index} is {new}")
+        assert min(old, replica.end) <= new <= replica.end, f"{replica} moved its high watermark from {old} to {new}."
+        if history.had_unclean_election:
+            return
+        committed, end = history.committed, len(history.committed)
+        if partition.leader is not None and new > end:
+            for record in replica.records[end:new]:
+                assert record is not None, f"{replica} has committed records that it never had."
+                history.commit(record)
+            self._check_isr(self._coordinator.partitions[partition.index])
+        assert new <= len(committed), f"{replica} has high watermark {new}, but only {len(committed)} is committed."
+        assert replica.records[replica.start : new] == committed[replica.start : new], (
+            f"{replica} differs from the committed log below its high watermark {new}."
         )
 
-    def appended(self, host: Host, batches: list[BatchHeader]) -> None:
-        """Log matching: the same offset in the same epoch is the same batch."""
-        for batch in batches:
-            known = self._batches.setdefault((host.partition, batch.leader_epoch, batch.base_offset), batch)
-            assert known is batch, f"{_name(host)}: two batches at {batch.base_offset} in epoch {batch.leader_epoch}"
+    def is_complete(self, replica: Replica) -> bool:
+        """Returns whether a replica has all committed records from its start offset on."""
+        history = self.histories[replica.index]
+        start, end = replica.start, len(history.committed)
+        is_equal = start <= end <= replica.end and replica.records[start:end] == history.committed[start:]
+        return is_equal or history.had_unclean_election
 
-    def marked(self, host: Host, mark: int) -> None:
-        """A replica's high watermark has moved."""
-        assert mark >= host.seen_mark, f"{_name(host)}: the high watermark falls from {host.seen_mark} to {mark}"
-        committed, log = self.committed[host.partition], host.log
-        if host.machine.leading:
-            self._only_leader(host)
-            if mark > committed.end:
-                self._commit(host, mark)
-        assert mark <= committed.end, f"{_name(host)}: high watermark {mark}, committed is {committed.end}"
-        begin = max(host.seen_mark, log.start)
-        assert log.between(begin, mark) == committed.between(begin, mark), f"{_name(host)} differs below {mark}"
-        host.seen_mark = mark
+    def _check_complete(self, replica: Replica, role: str) -> None:
+        end = len(self.histories[replica.index].committed)
+        assert self.is_complete(replica), f"{replica} {role}, but lacks committed records below offset {end}."
 
-    def _commit(self, host: Host, mark: int) -> None:
-        committed = self.committed[host.partition]
-        new = host.log.between(committed.end, mark)
-        for batch in new:
-            if batch.producer_id != NO_PRODUCER:
-                key = (host.partition, batch.producer_id, batch.producer_epoch, batch.base_sequence)
-                assert key not in self._sequences, f"{key} is committed twice"
-                self._sequences.add(key)
-        begin = committed.end
-        committed.append(new)
-        assert committed.end == mark, f"{_name(host)} commits {mark}, inside of a batch or beyond its log"
-        state = self._world.coordinator.partitions[host.partition]
-        self._members_hold(host.partition, state.isr, begin)
+    def _check_isr(self, record: PartitionRecord) -> None:
+        for broker_id in record.isr:
+            replica = self.replicas[broker_id, record.partition]
+            if replica.is_trusted:
+                self._check_complete(replica, "is in the ISR")
+                replica.recovering = False
 
-    def _members_hold(self, partition: int, members: list[int], begin: int) -> None:
-        for member in members:
-            broker = self._world.brokers[member]
-            if partition not in broker.tainted:
-                self._holds(broker.hosts[partition], begin, "is in sync")
+    def _metadata_committed(self, records: Sequence[Record]) -> None:
+        for record in records:
+            if isinstance(record, ReplicaActorRecord):
+                for index in range(len(self.histories)):
+                    replica = self.replicas[record.broker_id, index]
+                    if int(record.incarnation.partition(".")[2]) > replica.lost_in_start:
+                        replica.lost_in_start = 0
+        for partition in self._coordinator.partitions:
+            self.histories[partition.partition].had_unclean_election = partition.unclean_epoch >= 0
+            self._check_isr(partition)
 
-    def committed_isr(self, partition: int) -> None:
-        """The coordinator has committed a change of a partition."""
-        state = self._world.coordinator.partitions[partition]
-        self._members_hold(partition, state.isr, 0)
-        if state.leader > 0:
-            host = self._world.brokers[state.leader].hosts[partition]
-            if host.leading and host.machine.leader_epoch == state.leader_epoch:
-                self.stepped(host)
+    def quarantining(self, replica: Replica) -> None:
+        """Checks that a replica may give up its log."""
+        self.counts["quarantines"] += 1
+        record = self._coordinator.partitions[replica.index]
+        replica.damaged, replica.start, replica.end = False, 0, 0
+        if record.unclean_epoch < 0:
+            assert replica.broker_id not in record.candidates, f"{replica} is quarantined, but can be elected."
 
-    def truncated(self, host: Host) -> None:
-        """A replica has cut its log."""
-        self.truncations += 1
-        state = self._world.coordinator.partitions[host.partition]
-        if host.broker_id in state.isr:
-            self._members_hold(host.partition, [host.broker_id], 0)
+    def deleting_quarantine(self, replica: Replica) -> None:
+        """Checks that the quarantined files are no longer needed."""
+        others = [other for other in self.replicas.values() if other.index == replica.index and other is not replica]
+        assert any(map(self.is_complete, others)), f"{replica} deletes its quarantine, but no other copy is complete."
 
-    # --- clients -----------------------------------------------------------------------------------------------------
+    def check_content(self, replica: Replica, log: Log) -> dict[bytes, bytes]:
+        """Reads a whole log and compares it with the records that were appended. Returns the value of each key."""
+        records: dict[int, KeyValue] = {}
+        offset = log.start_offset
+        while (found := log.read(offset, 1 << 20, log.end_offset)) is not None:
+            records.update(decode_records(found.entries, found.data))
+            offset = found.next_offset
+        expected, actual = {}, {}
+        for offset in range(log.start_offset, log.end_offset):
+            record = replica.records[offset]
+            assert record is not None, f"{replica} never appended offset {offset}."
+            key, value = record.key_value
+            expected[key] = value
+            if offset in records or not self.compacted:
+                assert records.get(offset) == (key, value), f"{replica} has a wrong record at offset {offset}."
+                actual[key] = value
+        values = {key: value for key, value in actual.items() if value is not None}
+        if not self.histories[replica.index].had_unclean_election:
+            assert values == {key: value for key, value in expected.items() if value is not None}, (
+                f"{replica} has the values {actual} after compaction, but its latest records are {expected}."
+            )
+        return values
 
-    def answered(self, host: Host, request: Request, reply: ev.Reply) -> None:
-        """A leader answers a producer."""
-        if reply.error or request.acks != -1:
+    # Clients
+
+    def acknowledged(self, index: int, base_offset: int, records: list[KeyValue]) -> None:
+        """Checks a successful response to a request with `acks=all`."""
+        self.counts["acks"] += 1
+        history = self.histories[index]
+        committed = [record.key_value for record in history.committed[base_offset : base_offset + len(records)]]
+        assert committed == records or history.had_unclean_election, (
+            f"Offset {base_offset} of partition {index} was acknowledged for {records}, but {committed} is committed."
+        )
+
+    def consumed(self, index: int, start: int, end: int, records: dict[int, KeyValue]) -> None:
+        """Checks the records that a consumer has received for the offsets from `start` up to `end`."""
+        self.counts["reads"] += 1
+        history = self.histories[index]
+        if history.had_unclean_election:
             return
-        self.acked += 1
-        (there,) = self.committed[request.partition].between(reply.base_offset, reply.base_offset + 1) or (None,)
-        sent = request.batch
-        assert there is not None, f"{_name(host)} acks {reply.base_offset}, which is not committed"
-        assert (there.producer_id, there.producer_epoch, there.base_sequence, there.record_count) == (
-            (sent.producer_id, sent.producer_epoch, sent.base_sequence, sent.record_count)
-        ), f"{_name(host)} acks {reply.base_offset}, where another batch is committed"
-
-    def consumed(self, host: Host, offset: int, batches: list[BatchHeader]) -> None:
-        """A consumer that stands at `offset` was given these."""
-        for batch in batches:
-            assert batch.base_offset == offset, f"{_name(host)} gives {batch.base_offset} to who stands at {offset}"
-            offset = batch.last_offset + 1
-            self.read += 1
-        if batches:
-            committed = self.committed[host.partition]
-            assert batches == committed.between(batches[0].base_offset, offset), f"{_name(host)} gives other records"
-
-    # --- in the end --------------------------------------------------------------------------------------------------
-
-    def served(self) -> str:
-        """ "" when each partition is led by a broker that is there, and all that are there are in sync; else what is
-        not. Where none of them has all of it, it waits for who has."""
-        there = {broker.broker_id for broker in self._world.brokers.values() if broker.alive}
-        for partition, state in enumerate(self._world.coordinator.partitions):
-            able = there.intersection((*state.isr, *state.elr))
-            if able and not (state.leader in there and there == set(state.isr)):
-                return (
-                    f"partition {partition}: {state.leader} leads, in sync are {state.isr}, there are {sorted(there)}"
-                )
-        return ""
-
-    def converged(self) -> str:
-        """ "" when all replicas of all partitions are in sync, equal, and everything is committed; else what is not."""
-        for partition, committed in enumerate(self.committed):
-            state = self._world.coordinator.partitions[partition]
-            if sorted(state.isr) != sorted(state.replicas):
-                return f"partition {partition}: in sync are {state.isr}, led by {state.leader}"
-            for broker in self._world.brokers.values():
-                host = broker.hosts[partition]
-                if host.log.end != committed.end or host.machine.high_watermark != committed.end:
-                    mark = host.machine.high_watermark
-                    return f"{_name(host)}: high watermark {mark}, log end {host.log.end}, committed {committed.end}"
-                self._holds(host, 0, "has converged")
-        return ""
+        assert end <= len(history.committed), f"A consumer read uncommitted records of partition {index}."
+        for offset in range(start, end):
+            key, value = history.committed[offset].key_value
+            if offset in records:
+                assert records[offset] == (key, value), f"A consumer read a wrong record at {index}@{offset}."
+            else:
+                is_obsolete = value is None or history.last_offsets[key] > offset
+                assert self.compacted and is_obsolete, f"A consumer skipped the record at {index}@{offset}."
 
 
-def _name(host: Host) -> str:
-    return f"{host.incarnation}/p{host.partition} (epoch {host.machine.leader_epoch})"
+def decode_records(entries: bytes, data: Any) -> dict[int, KeyValue]:
+    """Returns the records of consecutive batches by offset. Raises `CorruptRecord` if a CRC does not match."""
+    records: dict[int, KeyValue] = {}
+    batches = decode(pa.py_buffer(data), unpack_entries(entries), DEFAULT_SCHEMA)
+    for (header, _, _), batch in zip(unpack_headers(entries), batches, strict=True):
+        is_sparse = header.attributes & SPARSE_BATCH
+        offsets = batch["offset"].to_pylist() if is_sparse else range(header.base_offset, header.last_offset + 1)
+        pairs = zip(batch.column(0).to_pylist(), batch.column(1).to_pylist(), strict=True)
+        records.update(zip(offsets, pairs, strict=True))
+    return records
+
+
+class ObservedPartition(Partition):
+    """A real partition that reports its appends and its high watermarks to the checker."""
+
+    def __init__(self, checker: Checker, *args: Any) -> None:
+        super().__init__(*args)
+        self.incarnation = self._context.incarnation
+        self.replica = checker.replicas[self._context.broker_id, self.index]
+        self.replica.partition = self
+        self._checker = checker
+
+    def _append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
+        self._checker.appending(self, batches)
+        entries = super()._append(log, batches, wall_ms)
+        self._checker.observe(self)
+        return entries
+
+    def _set_high_watermark(self, offset: int) -> None:
+        self._checker.high_watermark_moved(self, self.high_watermark, offset)
+        super()._set_high_watermark(offset)

@@ -1,189 +1,270 @@
-"""Producers and consumers of simulated partitions. They believe what a broker tells them of who leads, and look again
-when that turns out wrong."""
+"""Producers and consumers that speak the real protocol. They look up a leader again only after an error."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import asyncio
+from dataclasses import dataclass
+from typing import Any
 
-from rayqueue.protocol.batch_header import NO_PRODUCER
-from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.replication import events as ev
-from tests.simulation.partitions.broker import Request
+import pyarrow as pa
 
-if TYPE_CHECKING:
-    from tests.simulation.partitions.host import Host
-    from tests.simulation.partitions.world import World
+from rayqueue.errors import (
+    CorruptRecord,
+    OffsetOutOfRange,
+    OutOfOrderSequence,
+    RayQueueError,
+    StorageError,
+    UnknownTopicOrPartition,
+    from_code,
+)
+from rayqueue.net.connection import ClientConnection
+from rayqueue.protocol import ipc
+from rayqueue.protocol import replica as rpc
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, unpack_headers
+from rayqueue.protocol.batches import encode_batch
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from tests.simulation.partitions.broker import WALL_CLOCK_START_MS
+from tests.simulation.partitions.checker import Checker, KeyValue, decode_records
+from tests.simulation.partitions.coordinator import TOPIC_ID, Coordinator
+from tests.simulation.partitions.event_loop import EventLoop
+from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 
-ANSWER_US = 250_000
-ATTEMPTS_MAX = 12
-TOPIC = b"t" * 16
+REQUEST_TIMEOUT_S = 0.4
+MAX_ATTEMPTS = 12
+KEYS = 8
+# These errors are not retriable in general. Here they last only until a fault is healed or the metadata has arrived.
+_TOLERATED_CODES = (StorageError.code, CorruptRecord.code, UnknownTopicOrPartition.code)
 
 
 class Client:
-    """What producers and consumers share: an address, and where they think the leaders are.
+    """A client of one partition.
 
     Attributes:
-        done: operations whose outcome is known. unknown: given up.
-        over: nothing new is begun. rests: until `go_on`, nothing is begun or tried again.
+        idle: While this is set, the client starts no new operation.
+        think_s: The maximum pause between two operations.
     """
 
-    def __init__(self, world: World, name: str, think_us: int) -> None:
-        self.world, self.name, self.random = world, name, world.random
-        self.done = self.unknown = 0
-        self.over = self.rests = False
-        self._put_off: list[Any] = []
-        self._think_us = think_us
-        self._believed: dict[int, int] = {}
-        self._epochs: dict[int, int] = {}
+    def __init__(
+        self, name: str, index: int, network: TcpNetwork, loop: EventLoop, coordinator: Coordinator, checker: Checker
+    ) -> None:
+        self.name = name
+        self.index = index
+        self.idle = False
+        self.think_s = 0.1
+        self._random = network.random
+        self._scheduler = network.scheduler
+        self._coordinator = coordinator
+        self._checker = checker
+        self._history = checker.histories[index]
+        self._connector = SimulatedConnector(network, name, loop, "")
+        self._connection: ClientConnection | None = None
+        self._leader = self._leader_epoch = -1
 
-    def start(self) -> None:
-        """Begins."""
-        self._later(self._next)
+    async def _connect(self) -> ClientConnection:
+        if self._connection is None or self._connection.closed:
+            self._refresh_metadata()
+            self._connection = await self._connector.connect("host", self._leader, REQUEST_TIMEOUT_S)
+        return self._connection
 
-    def go_on(self) -> None:
-        """Its rest is over."""
-        self.rests = False
-        while self._put_off:
-            self._later(self._put_off.pop())
+    def _refresh_metadata(self) -> None:
+        record = self._coordinator.partitions[self.index]
+        if record.leader != self._leader:
+            self.disconnect()
+        self._leader, self._leader_epoch = record.leader, record.leader_epoch
 
-    def _later(self, action: Any) -> None:
-        if self.rests:
-            self._put_off.append(action)
-        else:
-            self.world.scheduler.after(1 + int(self.random.random() * self._think_us), action)
+    def disconnect(self) -> None:
+        """Closes the connection, so that the next request goes to the current leader."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
-    def _next(self) -> None:
-        raise AssertionError
+    async def _pause(self, max_s: float) -> None:
+        await asyncio.sleep(self._random.random() * max_s)
 
-    def _leader(self, partition: int) -> Host | None:
-        broker_id = self._believed.get(partition)
-        if broker_id is None:
-            state = self.world.coordinator.partitions[partition]
-            broker_id = state.leader
-            if broker_id <= 0:
-                return None
-            self._believed[partition] = broker_id
-            self._epochs[partition] = state.leader_epoch
-        return self.world.brokers[broker_id].hosts[partition]
+    async def call(self, api: Any, request: Any) -> Any:
+        """Sends one request to the leader."""
+        return await (await self._connect()).call(api, request, REQUEST_TIMEOUT_S)
+
+
+@dataclass
+class Batch:
+    records: list[KeyValue]
+    message: bytes
+    description: rpc.ProduceBatch
 
 
 class Producer(Client):
-    """Idempotent, one batch at a time and partition by partition; or with acks=1, and without sequence numbers.
+    """An idempotent producer with `acks=all`, or one with `acks=1` if `producer_id` is `NO_PRODUCER`.
 
     Attributes:
-        waiting: a batch has not been answered.
+        busy: Whether a batch has no outcome yet.
     """
 
-    def __init__(self, world: World, name: str, think_us: int, producer_id: int) -> None:
-        super().__init__(world, name, think_us)
-        self.waiting = False
+    def __init__(self, producer_id: int, *args: Any) -> None:
+        super().__init__(*args)
+        self.busy = False
         self._producer_id = producer_id
-        self._epoch = 0
-        self._sequences: dict[int, int] = {}
-        self._number = self._attempts = self._partition = self._count = 0
-        world.network.attach(name, self._heard)
+        self._epoch = self._sequence = self._values = 0
 
-    def _next(self) -> None:
-        if self.over:
-            return
-        self._number += 1
-        self._attempts = 0
-        self._partition = self.random.randrange(len(self.world.checker.committed))
-        self._count = self.random.randint(1, 3)
-        self.waiting = True
-        self._send(self._number)
+    async def run(self) -> None:
+        """Sends random records. A new producer sends its first batch alone, as the real client does."""
+        random = self._random
+        while True:
+            await self._pause(self.think_s)
+            if self.idle:
+                await asyncio.sleep(0.2)
+                continue
+            count = random.choice((1, 1, 1, 2, 3)) if self._sequence else 1
+            pending = [self.build([self._random_record() for _ in range(random.randint(1, 3))]) for _ in range(count)]
+            self.busy = True
+            for _ in range(MAX_ATTEMPTS):
+                outcomes = await self.send(pending)
+                while outcomes and isinstance(outcomes[0], int):
+                    del outcomes[0], pending[0]
+                if not outcomes or not self._may_retry(outcomes[0]):
+                    break
+                await self._pause(0.15)
+            if pending:  # The outcome is unknown, so the producer continues in a new epoch (KIP-360).
+                self._epoch, self._sequence = self._epoch + 1, 0
+            self.busy = False
 
-    def _send(self, number: int) -> None:
-        if number != self._number or not self.waiting:
-            return
-        self._attempts += 1
-        if self._attempts > ATTEMPTS_MAX and not self.over:
-            self._give_up()
-            return
-        host = self._leader(self._partition)
-        if host is not None:
-            self.world.network.send(self.name, host.broker_id, self._asked())
-        self.world.scheduler.after(ANSWER_US, self._timeout, number, self._attempts)
+    def _may_retry(self, error: RayQueueError) -> bool:
+        if isinstance(error, OutOfOrderSequence):
+            # Compaction keeps only the last batch of a producer, so a new replica cannot recognize the earlier ones.
+            is_expected = self._history.had_unclean_election or self._checker.compacted
+            assert is_expected, f"The leader has lost the acknowledged batches of {self.name}: {error}"
+            return False
+        assert error.retriable or error.code in _TOLERATED_CODES, f"{self.name} received {error!r}."
+        return True
 
-    def _asked(self) -> Request:
-        """The batch says which leader epoch its producer knows: a leader of before must not judge its sequence."""
-        partition, count = self._partition, self._count
-        known = self._epochs[partition]
-        acks, ids = 1, (NO_PRODUCER, -1, -1)
-        if self._producer_id != NO_PRODUCER:
-            acks, ids = -1, (self._producer_id, self._epoch, self._sequences.get(partition, 0))
-        batch = ProduceBatch(TOPIC, partition, known, *ids, count, 0, 0, 0, 0)
-        return Request(self.name, self._number, partition, acks, batch)
+    def _random_record(self) -> KeyValue:
+        self._values += 1
+        is_tombstone = self._checker.compacted and self._random.random() < 0.3
+        # Some keys are rare, so that their tombstones are not superseded before they expire.
+        key = b"k%d" % int(self._random.random() ** 2 * KEYS)
+        return key, None if is_tombstone else b"%s:%04d" % (self.name.encode(), self._values)
 
-    def _timeout(self, number: int, attempt: int) -> None:
-        if attempt == self._attempts and number == self._number and self.waiting:
-            self._believed.clear()
-            self._send(number)
+    def build(self, records: list[KeyValue]) -> Batch:
+        """Encodes the producer's next batch."""
+        count, now_ms = len(records), WALL_CLOCK_START_MS + self._scheduler.now_us // 1000
+        times = pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, pa.py_buffer(now_ms.to_bytes(8, "little") * count)])
+        columns = [*(binary_array(column) for column in zip(*records, strict=True)), nulls(count, HEADERS_TYPE), times]
+        codec = "lz4" if self._random.random() < 0.1 else "none"  # Compressed batches are validated on the read pool.
+        message = encode_batch(pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA), codec)
+        body = message.body.to_pybytes()
+        self._checker.produced[body] = records
+        is_idempotent = self._producer_id != NO_PRODUCER
+        identity = (self._producer_id, self._epoch, self._sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
+        self._sequence += count
+        crc = ipc.wire_crc(message, ipc.crc_of(body))
+        description = rpc.ProduceBatch(
+            TOPIC_ID, self.index, -1, *identity, count, now_ms, now_ms, COMPRESSION_CODES[codec], crc
+        )
+        return Batch(records, message.header + body, description)
 
-    def _give_up(self) -> None:
-        """The outcome stays unknown: it goes on under the next producer epoch, or as another (KIP-360)."""
-        self.unknown += 1
-        self._epoch += 1
-        self._sequences.clear()
-        self._over()
+    async def send(self, batches: list[Batch]) -> list[int | RayQueueError]:
+        """Sends each batch in its own request without waiting, and returns the base offsets or the errors."""
+        try:
+            connection = await self._connect()
+        except RayQueueError as error:
+            return [error] * len(batches)
+        if len(batches) == 1:
+            outcomes = [await self._send_one(connection, batches[0])]
+        else:
+            outcomes = await asyncio.gather(*(self._send_one(connection, batch) for batch in batches))
+        if not isinstance(outcomes[-1], int):
+            self._refresh_metadata()
+        return outcomes
 
-    def _heard(self, message: tuple[Request, ev.Reply]) -> None:
-        request, reply = message
-        if request.number != self._number or not self.waiting:
-            return
-        if reply.error:
-            assert reply.error not in ("OutOfOrderSequence", "ProducerFenced"), (
-                f"{self.name} is answered {reply.error}: {reply.message}; what was acked before is lost"
-            )
-            self._believed.clear()
-            self._later(lambda: self._send(request.number))
-            return
-        self.done += 1
-        batch = request.batch
-        if batch.producer_id != NO_PRODUCER:
-            self._sequences[request.partition] = batch.base_sequence + batch.record_count
-        self._over()
-
-    def _over(self) -> None:
-        self.waiting = False
-        self._later(self._next)
+    async def _send_one(self, connection: ClientConnection, batch: Batch) -> int | RayQueueError:
+        acks = 1 if self._producer_id == NO_PRODUCER else -1
+        batch.description.leader_epoch = self._leader_epoch
+        request = rpc.ProduceRequest(acks, int(REQUEST_TIMEOUT_S * 750), [batch.description])
+        try:
+            (result,) = (await connection.call(rpc.PRODUCE, request, REQUEST_TIMEOUT_S, [batch.message])).results
+        except RayQueueError as error:
+            connection.close()
+            return error
+        if result.error:
+            return from_code(result.error, result.message)
+        if acks == -1:
+            self._checker.acknowledged(self.index, result.base_offset, batch.records)
+        return result.base_offset
 
 
 class Consumer(Client):
-    """Reads a partition from its beginning, of the leader or of any replica, below the high watermark there."""
+    """Reads a partition in order, and sometimes starts again from its beginning.
 
-    def __init__(self, world: World, name: str, think_us: int, partition: int) -> None:
-        super().__init__(world, name, think_us)
-        self.partition, self.offset = partition, 0
+    Attributes:
+        offset: The next offset to read.
+    """
 
-    def _next(self) -> None:
-        if not self.over:
-            self._later(self._next)
-        host = self._leader(self.partition)
-        if self.random.random() < 0.3:
-            host = self.world.brokers[self.random.choice(self.world.coordinator.brokers)].hosts[self.partition]
-        if host is None or not host.process.alive or host.process.paused:
-            self._believed.clear()
-            return
-        self._poll(host)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.offset = 0
+        self._highest_offset_read = 0
 
-    def _poll(self, host: Host) -> None:
-        log, mark = host.log, host.machine.high_watermark
-        leading = host.machine.leading
-        if leading and host.machine.committed_in_epoch:
-            state = self.world.coordinator.partitions[self.partition]
-            if state.leader_epoch == host.machine.leader_epoch:
-                assert mark >= self.offset, f"the high watermark falls from {self.offset} to {mark} for {self.name}"
-        if self.offset > log.end or not leading:
-            self._believed.clear()
-        if self.offset < log.start:
-            if not log.batches and not leading:
-                return  # it has just been emptied, maybe to begin inside of a batch
-            self.offset = log.start
-            if log.batches and log.batches[0].base_offset < log.start:
-                self.offset = log.batches[0].last_offset + 1  # the checker compares whole batches
-        if self.offset < mark:
-            batches = log.read(self.offset, mark, 5)
-            self.world.checker.consumed(host, self.offset, batches)
-            self.offset = batches[-1].last_offset + 1 if batches else self.offset
-            self.done += 1
+    def rewind(self) -> None:
+        """Starts again from the beginning of the partition."""
+        self.offset = 0
+        self.disconnect()
+
+    async def run(self) -> None:
+        while True:
+            try:
+                await self._fetch(await self._connect())
+            except RayQueueError as error:
+                assert error.retriable or error.code in _TOLERATED_CODES, f"{self.name} received {error!r}."
+            self.disconnect()
+            await self._pause(0.2)
+
+    async def _fetch(self, connection: ClientConnection) -> None:
+        """Reads until the subscription fails or the leader changes."""
+        await self._check_end_offset(connection)
+        responses: asyncio.Queue[tuple[rpc.FetchResponse, list[Any]] | None] = asyncio.Queue()
+        wanted = rpc.FetchPartition(1, TOPIC_ID, self.index, self.offset, self._leader_epoch, False)
+        request = rpc.FetchRequest([wanted], [], self._random.choice((1, 3_000, 1 << 20)))
+        stream = connection.subscribe(rpc.FETCH, request, lambda *response: responses.put_nowait(response))
+        connection.on_close(lambda: responses.put_nowait(None))
+        self._watch_leader(connection)
+        while (response := await responses.get()) is not None and not connection.closed:
+            for position, part in enumerate(response[0].parts):
+                if part.error == OffsetOutOfRange.code:
+                    self._handle_out_of_range(part)
+                    return
+                if part.error:
+                    raise from_code(part.error, part.message)
+                if part.entries:
+                    try:
+                        self._consume(part, response[1][position])
+                    except CorruptRecord as error:
+                        request = rpc.VerifyBatchRequest(TOPIC_ID, self.index, error.offset)
+                        await connection.call(rpc.VERIFY_BATCH, request, REQUEST_TIMEOUT_S)
+                        return
+                    connection.send(rpc.FETCH, rpc.FetchRequest([], [], part.cost), correlation_id=stream)
+
+    def _watch_leader(self, connection: ClientConnection) -> None:
+        """Refreshes the metadata periodically, because a deposed leader may never end the subscription."""
+        if not connection.closed:
+            self._refresh_metadata()
+            asyncio.get_running_loop().call_later(1.0, self._watch_leader, connection)
+
+    async def _check_end_offset(self, connection: ClientConnection) -> None:
+        query = rpc.OffsetQuery(TOPIC_ID, self.index, rpc.LATEST_TIMESTAMP, self._leader_epoch)
+        (result,) = (await connection.call(rpc.LIST_OFFSETS, rpc.ListOffsetsRequest([query]), 1.0)).results
+        assert result.error or result.offset >= self._highest_offset_read or self._history.had_unclean_election, (
+            f"The end of partition {self.index} moved back from {self._highest_offset_read} to {result.offset}."
+        )
+
+    def _handle_out_of_range(self, part: rpc.FetchPart) -> None:
+        assert self.offset < part.log_start or self._history.had_unclean_election, (
+            f"The leader of partition {self.index} has lost offset {self.offset}, which {self.name} has reached."
+        )
+        self.offset = max(part.log_start, min(self.offset, part.high_watermark))
+
+    def _consume(self, part: rpc.FetchPart, data: Any) -> None:
+        records = decode_records(part.entries, data)
+        end = unpack_headers(part.entries)[-1][0].last_offset + 1
+        assert end > self.offset, f"{self.name} went back from offset {self.offset} to {end}."
+        self._checker.consumed(self.index, self.offset, end, records)
+        self.offset, self._highest_offset_read = end, max(end, self._highest_offset_read)

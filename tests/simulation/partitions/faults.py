@@ -1,399 +1,436 @@
-"""What the nemesis can do to simulated partitions, each with the proof that it took effect."""
+"""The faults of the partition simulation.
+
+Faults that can destroy acknowledged records stay within the guarantees. They hit one replica at a time, and only while
+the controller knows of another complete replica.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from random import Random
-from typing import TYPE_CHECKING
+from typing import Any
 
-from rayqueue.replication import events as ev
-from rayqueue.testing.simulation.nemesis import Injected
-from rayqueue.testing.simulation.network import between
-from tests.simulation.partitions.broker import Broker
-from tests.simulation.partitions.coordinator import COORDINATOR, LEASE_MS, Dead
-from tests.simulation.partitions.faults_coordinator import CoordinatorFaults
+from rayqueue.errors import RayQueueError
+from rayqueue.protocol.controller import ElectLeadersRequest, Reassignment, ReassignPartitionsRequest
+from rayqueue.protocol.replica import DELETE_RECORDS, DeleteRecordsQuery, DeleteRecordsRequest
+from tests.simulation.framework import Injected, between
+from tests.simulation.partitions.broker import MAX_STARTUP_US, Broker, log_directory
+from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
+from tests.simulation.partitions.file_system import File
+from tests.simulation.partitions.world import REPLICATION_FACTOR, World
 
-if TYPE_CHECKING:
-    from tests.simulation.partitions.world import World
+# Each kind of fault is a method of `Faults`, with underscores instead of spaces.
+KINDS = (
+    "kill",
+    "kill all",
+    "quick restart",
+    "clean restart",
+    "crash during write",
+    "power loss",
+    "lost disk",
+    "pause",
+    "partition",
+    "delay",
+    "zombie leader",
+    "late acks",
+    "half open connection",
+    "slow disk",
+    "hanging disk",
+    "full disk",
+    "failing disk",
+    "damaged file",
+    "damage while stopped",
+    "clock step",
+    "delete records",
+    "reassignment",
+    "preferred election",
+    "unclean election",
+    "coordinator partition",
+    "coordinator failover",
+    "coordinator pause",
+    "slow commits",
+    "lost responses",
+    "late metadata",
+    "late registration",
+)
 
 
-def nothing() -> None:
-    """There is nothing to heal."""
+def _nothing() -> None:
+    """Heals a fault that ends by itself."""
+
+
+def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
+    """Returns a proof that reports how much a counter has increased since this call."""
+    before = counter()
+    return lambda: f"{counter() - before} {unit}" if counter() > before else ""
 
 
 class Faults:
-    """Faults of brokers, disks and links; see `CoordinatorFaults` for the others."""
+    """Injects faults into a world. A method returns None if its fault is not possible at present."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._random: Random = world.random
+        self._random = world.random
+        self._network = world.network
+        self._coordinator = world.coordinator
+        self._brokers = list(world.brokers.values())
+        self._flushes_every_record = world.config.flush_messages == 1
 
-    def all(self) -> dict[str, Callable[[], Injected | None]]:
-        """By name."""
-        return {
-            "kill": self.kill,
-            "kill all": self.kill_all,
-            "quick restart": self.quick_restart,
-            "power loss": self.power_loss,
-            "lost disk": self.lost_disk,
-            "pause": self.pause,
-            "cut": self.cut,
-            "delay": self.delay,
-            "zombie leader": self.zombie,
-            "late acks": self.late_acks,
-            "half-open connection": self.half_open,
-            "slow follower": self.slow,
-            "full disk": self.full_disk,
-            "failing disk": self.failing_disk,
-            "delete records": self.delete_records,
-            "wall clock": self.wall_clock,
-            **CoordinatorFaults(self._world, self.victim).all(),
-        }
+    def by_name(self, kind: str) -> Callable[[], Injected | None]:
+        """Returns the function that injects one of the `KINDS` into a random broker that is running."""
+        inject = getattr(self, kind.replace(" ", "_"))
 
-    def victim(self) -> Broker | None:
-        """Somebody who is up, a leader in two cases of three."""
-        up = [broker for broker in self._world.brokers.values() if broker.alive and not broker.paused]
-        leaders = [broker for broker in up if any(host.leading for host in broker.hosts)]
-        if leaders and self._random.random() < 0.66:
-            up = leaders
-        return self._random.choice(up) if up else None
+        def inject_into_victim() -> Injected | None:
+            running = [broker for broker in self._brokers if broker.running]
+            leaders = [broker for broker in running if broker.leaderships]
+            victims = leaders if leaders and self._random.random() < 0.6 else running
+            return inject(self._random.choice(victims)) if victims else None
 
-    def _may_lose(self, victim: Broker) -> bool:
-        """Whether one replica's data may go: two replicas hold what is committed, so one at a time, and not the last.
+        return inject_into_victim
 
-        Where every ack is of something durable any machine may lose power at any time, but not its disk."""
-        world = self._world
-        for number, state in enumerate(world.coordinator.partitions):
-            others = [broker for broker in world.brokers.values() if broker is not victim]
-            if any(number in broker.tainted for broker in others):
-                return False
-            if not any(broker.broker_id in (*state.isr, *state.elr) for broker in others):
-                return False
-        return True
+    def _follower(self) -> Broker:
+        running = [broker for broker in self._brokers if broker.running]
+        return min(running, key=lambda broker: (broker.leaderships, self._random.random()))
 
-    # --- processes ---------------------------------------------------------------------------------------------------
+    def _peers(self, victim: Broker) -> list[int]:
+        return [broker.broker_id for broker in self._brokers if broker is not victim]
 
-    def kill(self) -> Injected | None:
-        """SIGKILL; the page cache lives."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        led = sum(host.leading for host in victim.hosts)
-        self._end(victim)
-        return Injected(f"kill {victim.incarnation}", lambda: self._restart(victim), lambda: f"it led {led}")
+    def _later(self, min_us: int, max_us: int, action: Callable[..., Any], *args: Any) -> None:
+        self._world.scheduler.after(self._random.randint(min_us, max_us), action, *args)
 
-    def quick_restart(self) -> Injected | None:
-        """A process that leads nothing, if there is one, ends and is there again at once."""
-        up = [broker for broker in self._world.brokers.values() if broker.alive and not broker.paused]
-        if not up:
-            return None
-        victim = min(up, key=lambda broker: (sum(host.leading for host in broker.hosts), self._random.random()))
-        name = victim.incarnation
-        self._end(victim)
-        self._world.scheduler.after(self._random.randint(1_000, 20_000), lambda: self._restart(victim))
-        return Injected(f"quick restart of {name}", lambda: self._restart(victim), lambda: f"then {victim.incarnation}")
+    def _may_lose_records(self, victim: Broker) -> bool:
+        if any(replica.recovering for broker in self._brokers if broker is not victim for replica in broker.replicas):
+            return False
+        return all({*record.isr, *record.elr} - {victim.broker_id} for record in self._coordinator.partitions)
 
-    def _end(self, victim: Broker) -> None:
-        """Its broker sees the process die, mostly; else the lease has to run out."""
+    def _try_power_loss(self, victim: Broker) -> bool:
+        if self._flushes_every_record:
+            # Recovery cannot distinguish damage near the end of a log from the torn tail that a power loss leaves.
+            allowed = not any(replica.damaged for replica in victim.replicas)
+        else:
+            allowed = self._may_lose_records(victim)
+        if allowed:
+            victim.lose_power(may_lose_acknowledged=not self._flushes_every_record)
+        return allowed
+
+    # Processes
+
+    def kill(self, victim: Broker) -> Injected:
         victim.kill()
-        if self._random.random() < 0.7:
-            self._world.network.send(COORDINATOR, COORDINATOR, Dead(victim.incarnation))
+        return Injected(f"kill {victim}", victim.start, lambda: "killed")
 
-    def _restart(self, broker: Broker) -> None:
-        if not broker.alive:
-            broker.start(self._world.config)
-
-    def kill_all(self) -> Injected | None:
-        """All at once."""
-        up = [broker for broker in self._world.brokers.values() if broker.alive]
-        for broker in up:
+    def kill_all(self, victim: Broker) -> Injected:
+        for broker in self._brokers:
             broker.kill()
+        return Injected("kill all", self._world.start_brokers, lambda: "killed")
+
+    def quick_restart(self, victim: Broker) -> Injected:
+        victim = self._random.choice((victim, self._follower()))
+        victim.restart_soon(20_000)
+        return self.kill(victim)
+
+    def clean_restart(self, victim: Broker) -> Injected:
+        process = victim.process
+        process.loop.spawn(process.stop())
 
         def heal() -> None:
-            for broker in up:
-                self._restart(broker)
+            if victim.process is process:
+                victim.kill()
+                victim.start()
 
-        return Injected("kill all", heal, lambda: f"{len(up)} killed" if up else "")
+        return Injected(f"stop {victim}", heal, lambda: "" if process.loop.alive else "stopped")
 
-    def power_loss(self) -> Injected | None:
-        """Machines lose power, and what was not durable; without an fsync before each ack all but one of them have been
-        lucky, their kernels had written everything. None of them knows."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        trusted = self._world.config.flush_messages == 1
-        if not trusted and not self._may_lose(victim):
-            return None
-        others = [one for one in self._world.brokers.values() if one.alive and one is not victim]
-        others = self._random.sample(others, self._random.choice((0, len(others) // 2, len(others))))
-        for one in () if trusted else others:
-            one.write_back()
-        victims = [victim, *others]
-        lost = [one.lose_power() for one in victims]
-        names = ", ".join(one.incarnation for one in victims)
-
-        def heal() -> None:
-            for one in victims:
-                self._restart(one)
-
-        # A short one is over before anybody notices: then the new process meets the old leadership.
-        if self._random.random() < 0.5:
-            self._world.scheduler.after(self._random.randint(1_000, 100_000), heal)
-        return Injected(f"power loss of {names}", heal, lambda: f"{sum(lost)} batches lost")
-
-    def lost_disk(self) -> Injected | None:
-        """The node is gone with its disk; an empty one takes its place."""
-        victim = self.victim()
-        # A topic that flushes before each ack trusts its disks: there an unclean start is as good as a clean one.
-        if victim is None or self._world.config.flush_messages == 1 or not self._may_lose(victim):
-            return None
-        lost = victim.lose_power(disk_too=True)
-        return Injected(
-            f"lost disk of {victim.incarnation}", lambda: self._restart(victim), lambda: f"{lost} batches lost"
-        )
-
-    def pause(self) -> Injected | None:
-        """SIGSTOP, mostly past the lease."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        begun_us = self._world.scheduler.now_us
-        processes = victim.processes
-        victim.pause()
-
-        def heal() -> None:
-            if victim.paused and processes[0].alive:
-                victim.resume()
-
-        def proof() -> str:
-            ms = (self._world.scheduler.now_us - begun_us) // 1000
-            past = "past its lease, " if ms > LEASE_MS else ""
-            waited = sum(process.waited for process in processes)
-            return f"{past}{waited} events waited" if waited else ""
-
-        return Injected(f"pause {victim.incarnation}", heal, proof)
-
-    # --- links -------------------------------------------------------------------------------------------------------
-
-    def cut(self) -> Injected | None:
-        """Between two brokers, or one and all others, clients too; both ways or one."""
-        world = self._world
-        victim = self.victim()
-        if victim is None:
-            return None
-        me, others = victim.broker_id, [one for one in world.brokers if one != victim.broker_id]
-        if self._random.random() < 0.5:
-            others = [self._random.choice(others)]
-        links = between([me], others)
-        if self._random.random() < 0.3:
-            links = links[:: self._random.choice((1, 2))]
-        if self._random.random() < 0.3:
-            links += between([me], [client.name for client in world.producers])
-        before = world.network.cut_off
-        heal = world.network.cut(links)
-        self._world.scheduler.after(self._random.randint(1_000, 300_000), lambda: self._break(me, others))
-
-        def proof() -> str:
-            lost = world.network.cut_off - before
-            return f"{lost} messages lost" if lost else ""
-
-        return Injected(f"cut {me} from {others}", heal, proof)
-
-    def _break(self, me: int, others: list[int]) -> None:
-        """Connections over a cut link break, in the end, also when the link is there again."""
-        pair = {me, *others}
-        for broker in self._world.brokers.values():
-            for stream in broker.streams:
-                ends = {stream.follower.broker_id, stream.leader}
-                if me in ends and ends <= pair:
-                    stream.break_soon(300_000)
-
-    def delay(self) -> Injected | None:
-        """All that a broker says takes long, or all messages come twice or in another order."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        network = self._world.network
-        others = [COORDINATOR, *(one for one in self._world.brokers if one != victim.broker_id)]
-        before, delay_us = network.sent, self._random.choice((5_000, 50_000, 300_000))
-        heal = network.slow([(victim.broker_id, other) for other in others], delay_us)
-        return Injected(
-            f"what {victim.broker_id} says takes {delay_us // 1000} ms more",
-            heal,
-            lambda: f"{network.sent - before} messages sent meanwhile",
-        )
-
-    def zombie(self) -> Injected | None:
-        """A broker does not hear the coordinator any more, clients still reach it, and what it pushes comes late."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        network, me = self._world.network, victim.broker_id
-        others = [one for one in self._world.brokers if one != me]
-        links = between([me], [COORDINATOR])
-        if self._random.random() < 0.5:
-            links += [(other, me) for other in others]
-        hear_again = network.cut(links)
-        hurry = network.slow([(me, other) for other in others], self._random.choice((100_000, 400_000, 900_000)))
-        before = network.cut_off
-        self._world.scheduler.after(self._random.randint(1_000, 300_000), lambda: self._break(me, others))
-
-        def heal() -> None:
-            hear_again()
-            hurry()
-
-        def proof() -> str:
-            lost = network.cut_off - before
-            return f"{lost} messages lost" if lost else ""
-
-        return Injected(f"zombie {victim.incarnation}", heal, proof)
-
-    def late_acks(self) -> Injected | None:
-        """What a follower says is on its way for long; meanwhile its machine loses power, is back at once, and slow."""
-        world = self._world
-        up = [broker for broker in world.brokers.values() if broker.alive and not broker.paused]
-        if not up:
-            return None
-        victim = min(up, key=lambda broker: sum(host.leading for host in broker.hosts))
-        others = [one for one in world.brokers if one != victim.broker_id]
-        hurry = world.network.slow(
-            [(victim.broker_id, other) for other in others], self._random.randint(50_000, 300_000)
-        )
-        lost: list[int] = []
+    def crash_during_write(self, victim: Broker) -> Injected:
+        """Kills the process or cuts the power in the middle of an append, a recovery, a compaction or the like."""
 
         def crash() -> None:
-            hurry()
-            if victim.alive and (world.config.flush_messages == 1 or self._may_lose(victim)):
-                lost.append(victim.lose_power())
-                turn(400_000)
-                world.scheduler.after(self._random.randint(1_000, 20_000), lambda: self._restart(victim))
-
-        def turn(us: int) -> None:
-            for host in victim.hosts:
-                host.slow_us = us
-
-        world.scheduler.after(self._random.randint(20_000, 280_000), crash)
-        return Injected(
-            f"late acks of {victim.incarnation}", lambda: turn(0), lambda: f"{sum(lost)} batches lost" if lost else ""
-        )
-
-    def half_open(self) -> Injected | None:
-        """A follower takes its connections for broken and makes others; the leader does not know."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        streams = [host.stream for host in victim.hosts if host.stream is not None and host.stream.answered]
-        for stream in streams:
-            stream.close(0)
-        return Injected(
-            f"half-open connections of {victim.broker_id}",
-            nothing,
-            lambda: f"{len(streams)} streams" if streams else "",
-        )
-
-    # --- disks and clocks --------------------------------------------------------------------------------------------
-
-    def slow(self) -> Injected | None:
-        """A broker whose writes take long."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        slow_us = self._random.choice((5_000, 50_000, 400_000))
-        ends = [host.log.end for host in victim.hosts]
-
-        def turn(us: int) -> None:
-            for host in victim.hosts:
-                host.slow_us = us
-
-        def proof() -> str:
-            grown = sum(abs(host.log.end - end) for host, end in zip(victim.hosts, ends, strict=True))
-            return f"{grown} records written so" if grown else ""
-
-        turn(slow_us)
-        return Injected(f"writes of {victim.broker_id} take {slow_us // 1000} ms", lambda: turn(0), proof)
-
-    def full_disk(self) -> Injected | None:
-        """No space is left; nothing of a write gets there."""
-        victim = self.victim()
-        if victim is None:
-            return None
-        before = sum(host.failed_writes for host in victim.hosts)
-
-        def turn(full: bool) -> None:
-            for host in victim.hosts:
-                host.disk_full = full
-
-        def proof() -> str:
-            count = sum(host.failed_writes for host in victim.hosts) - before
-            return f"{count} writes failed" if count else ""
-
-        turn(True)
-        return Injected(f"full disk of {victim.broker_id}", lambda: turn(False), proof)
-
-    def failing_disk(self) -> Injected | None:
-        """A log fails for good, and its process with it: what it had not made durable may be gone."""
-        if self._random.random() < 0.3:
-            return self._failing_shared_disk()
-        victim = self.victim()
-        if victim is None or not self._may_lose(victim):
-            return None
-        host = self._random.choice(victim.hosts)
-        process, machine = host.process, host.machine
-        process.post(ev.LogFailed("an fsync failed"))
-
-        def heal() -> None:
-            if process.alive and self._may_lose(victim):
-                victim.lose_power()
-            elif process.alive:
+            if self._random.random() < 0.5 or not self._try_power_loss(victim):
                 victim.kill()
-            self._restart(victim)
+            victim.restart_soon(200_000)
 
-        return Injected(f"failing disk of {victim.incarnation}", heal, lambda: machine.offline)
+        victim.files.crash_after(self._random.randint(1, 30), crash)
+        proof = _increase(lambda: victim.starts, "restarts")
+        return Injected(f"crash {victim} during a write", lambda: victim.files.crash_after(0, None), proof)
 
-    def _failing_shared_disk(self) -> Injected | None:
-        """All logs of a partition fail for good, under processes that live; what was written is there again later."""
-        world = self._world
-        up = [broker for broker in world.brokers.values() if broker.alive and not broker.paused]
-        if not up:
+    def power_loss(self, victim: Broker) -> Injected | None:
+        """Cuts the power of some machines. Unless every record is flushed, all but one had written their page cache."""
+        if not self._try_power_loss(victim):
             return None
-        number = self._random.randrange(len(up[0].hosts))
-        machines = [broker.hosts[number].machine for broker in up]
-        before = world.coordinator.partitions[number].leader_epoch
-        for broker in up:
-            broker.hosts[number].process.post(ev.LogFailed("an fsync failed"))
+        others = [
+            broker
+            for broker in self._brokers
+            if broker.alive and not any(replica.damaged for replica in broker.replicas)
+        ]
+        others = self._random.sample(others, self._random.choice((0, len(others) // 2, len(others))))
+        for broker in others:
+            if not self._flushes_every_record:
+                broker.files.write_back()
+            broker.lose_power(may_lose_acknowledged=False)
+        victims = [victim, *others]
+        if self._random.random() < 0.5:  # The new processes start before the controller has fenced the old ones.
+            for broker in victims:
+                broker.restart_soon(100_000)
 
         def heal() -> None:
-            for broker in up:
-                if broker.hosts[number].machine.offline:
-                    broker.kill()
-                    self._restart(broker)
+            for broker in victims:
+                broker.start()
 
-        def proof() -> str:
-            elections = world.coordinator.partitions[number].leader_epoch - before
-            assert elections < 50, f"{elections} elections among replicas that cannot lead"
-            return f"{sum(bool(machine.offline) for machine in machines)} logs"
+        return Injected(f"power loss of {', '.join(map(str, victims))}", heal, lambda: "rebooted")
 
-        return Injected(f"failing disk under partition {number}", heal, proof)
-
-    def delete_records(self) -> Injected | None:
-        """A user deletes records, up to any offset that is committed."""
-        leading = [h for b in self._world.brokers.values() if b.alive and not b.paused for h in b.hosts if h.leading]
-        if not leading:
+    def lost_disk(self, victim: Broker) -> Injected | None:
+        if not self._may_lose_records(victim):
             return None
-        host = self._random.choice(leading)
-        before, start = host.log.start, self._random.randint(host.log.start, host.machine.high_watermark)
-        host.log.advance_start(start)
-        host.process.post(ev.StartMoved(start))
-        gone = start - before
-        return Injected(
-            f"delete below {start} of partition {host.partition}",
-            nothing,
-            lambda: f"{gone} records" if gone else "",
+        victim.lose_disk()
+        return Injected(f"replace the disk of {victim}", victim.start, lambda: "erased")
+
+    def pause(self, victim: Broker) -> Injected:
+        loop = victim.process.loop
+        loop.pause()
+        return Injected(f"pause {victim}", loop.resume, lambda: "paused")
+
+    # Links
+
+    def _cut(self, text: str, links: list[Any]) -> Injected:
+        return Injected(text, self._network.cut(links), _increase(lambda: self._network.cut_off, "packets dropped"))
+
+    def partition(self, victim: Broker) -> Injected:
+        """Separates a broker from one peer or from all, in one direction or both, and possibly from the clients."""
+        peers: list[Any] = self._peers(victim)
+        if self._random.random() < 0.5:
+            peers = [self._random.choice(peers)]
+        if self._random.random() < 0.3:
+            peers += [client.name for client in (*self._world.producers, *self._world.consumers)]
+        links = between([victim.broker_id], peers)
+        return self._cut(
+            f"separate {victim} from {peers}", self._random.choice((links, links, links[::2], links[1::2]))
         )
 
-    def wall_clock(self) -> Injected | None:
-        """Somebody sets a wall clock."""
-        broker = self._random.choice(list(self._world.brokers.values()))
-        ms = self._random.choice((-3_600_000, -5_000, 5_000, 86_400_000))
-        broker.clock.step_wall(ms)
-        return Injected(f"step the wall clock of {broker.broker_id}", nothing, lambda: f"{ms} ms")
+    def delay(self, victim: Broker) -> Injected:
+        delay_us = self._random.choice((5_000, 50_000, 300_000))
+        heal = self._network.slow([(victim.broker_id, peer) for peer in (COORDINATOR, *self._peers(victim))], delay_us)
+        proof = _increase(lambda: self._network.sent, "packets sent")
+        return Injected(f"delay the packets of {victim} by {delay_us // 1000} ms", heal, proof)
+
+    def zombie_leader(self, victim: Broker) -> Injected:
+        """Isolates a broker from the coordinator and delays its batches, while clients still reach it."""
+        peers = self._peers(victim)
+        links = between([victim.broker_id], [COORDINATOR])
+        if self._random.random() < 0.5:
+            links += [(peer, victim.broker_id) for peer in peers]
+        cut = self._cut(f"make {victim} a zombie", links)
+        delay_us = self._random.choice((100_000, 400_000, 900_000))
+        remove_delay = self._network.slow([(victim.broker_id, peer) for peer in peers], delay_us)
+
+        def heal() -> None:
+            cut.heal()
+            remove_delay()
+
+        return Injected(cut.text, heal, cut.proof)
+
+    def late_acks(self, victim: Broker) -> Injected:
+        """Delays a follower's acknowledgements until it has lost power and restarted."""
+        victim = self._follower()
+        links = [(victim.broker_id, peer) for peer in self._peers(victim)]
+        remove_delay = self._network.slow(links, self._random.randint(50_000, 400_000))
+
+        def crash() -> None:
+            remove_delay()
+            if victim.alive and self._try_power_loss(victim):
+                victim.restart_soon(20_000)
+
+        self._later(20_000, 400_000, crash)
+        return Injected(f"delay the acks of {victim}", _nothing, _increase(lambda: victim.boots, "power losses"))
+
+    def half_open_connection(self, victim: Broker) -> Injected:
+        transports = self._network.transports(victim.broker_id)
+        for transport in transports:
+            transport.break_silently()
+        proof = f"{len(transports)} connections" if transports else ""
+        return Injected(f"break the connections of {victim}", _nothing, lambda: proof)
+
+    # Disks and clocks
+
+    def _set_disk_latency(self, victim: Broker, latency_us: int | None) -> Injected:
+        def heal() -> None:
+            victim.disk_latency_us = victim.normal_disk_latency_us
+
+        victim.disk_latency_us = latency_us
+        proof = _increase(lambda: sum(replica.end for replica in victim.replicas), "records written")
+        return Injected(f"set the disk latency of {victim} to {latency_us} us", heal, proof)
+
+    def slow_disk(self, victim: Broker) -> Injected:
+        return self._set_disk_latency(victim, self._random.choice((50_000, 400_000)))
+
+    def hanging_disk(self, victim: Broker) -> Injected:
+        return self._set_disk_latency(victim, None)
+
+    def full_disk(self, victim: Broker) -> Injected:
+        files = victim.files
+        files.full = True
+        proof = _increase(lambda: files.errors, "writes failed")
+        return Injected(f"fill the disk of {victim}", lambda: setattr(files, "full", False), proof)
+
+    def failing_disk(self, victim: Broker) -> Injected | None:
+        """Makes writes and fsyncs fail with EIO."""
+        files = victim.files
+        if not self._may_lose_records(victim):
+            return None
+
+        def may_fail(path: str) -> bool:
+            replicas = [replica for replica in victim.replicas if path.startswith(log_directory(replica.index))]
+            if self._random.random() >= rate or not self._may_lose_records(victim):
+                return False
+            for replica in replicas:
+                replica.damaged = replica.recovering = True
+            return True
+
+        rate = self._random.choice((0.05, 0.3, 1.0))
+        files.has_io_error = may_fail
+        proof = _increase(lambda: files.errors, "operations failed")
+        return Injected(f"fail the disk of {victim}", lambda: setattr(files, "has_io_error", None), proof)
+
+    def damaged_file(self, victim: Broker) -> Injected | None:
+        """Flips a bit in a file, shortens or removes a file, or removes a whole log. Consumers then read it again."""
+        replica = self._random.choice(victim.replicas)
+        directory = log_directory(replica.index)
+        files = [(path, node) for path, node in victim.files.walk(directory) if isinstance(node, File) and node.data]
+        if not files or not self._may_lose_records(victim):
+            return None
+        segments = [(path, node) for path, node in files if path.endswith(".arrow")]
+        path, file = self._random.choice(self._random.choice((files, segments or files)))
+        damage = self._random.choice(("flip", "flip", "flip", "shorten", "remove", "remove the log with"))
+        position = self._random.randrange(len(file.data))
+        if damage == "flip":
+            file.data[position] ^= 1 << self._random.randrange(8)
+            file.durable = bytes(file.data[: len(file.durable)])
+        elif damage == "shorten":
+            del file.data[position:]
+            file.durable = file.durable[:position]
+        else:
+            victim.files.unlink_durably(path if damage == "remove" else directory)
+        replica.damaged = replica.recovering = True
+        for consumer in self._world.consumers:
+            if consumer.index == replica.index and self._random.random() < 0.5:
+                self._world.loop.call_soon(consumer.rewind)
+        return Injected(f"{damage} {path} at byte {position} on {victim}", _nothing, lambda: "damaged")
+
+    def damage_while_stopped(self, victim: Broker) -> Injected | None:
+        """Damages a log while all brokers are down. The damaged broker may be the first to return."""
+        injected = self.damaged_file(victim)
+        if injected is None:
+            return None
+        for broker in self._brokers:
+            broker.kill()
+            broker.restart_soon(self._random.choice((2_000, 50_000, 2_000_000)))
+        return Injected(f"kill all and {injected.text}", self._world.start_brokers, injected.proof)
+
+    def clock_step(self, victim: Broker) -> Injected:
+        step_ms = self._random.choice((-3_600_000, -5_000, 5_000, 86_400_000))
+        victim.clock.step_wall(step_ms)
+        return Injected(f"step the wall clock of {victim}", _nothing, lambda: f"{step_ms} ms")
+
+    # Administration
+
+    def delete_records(self, victim: Broker) -> Injected:
+        world = self._world
+        replica = self._random.choice(victim.replicas)
+        history = world.checker.histories[replica.index]
+        offset = self._random.choice((len(history.committed), self._random.randint(0, len(history.committed))))
+        history.deletable = max(history.deletable, offset)
+
+        async def delete() -> None:
+            client = world.new_client(replica.index)
+            try:
+                request = DeleteRecordsRequest([DeleteRecordsQuery(TOPIC_ID, replica.index, offset)])
+                world.trace.add("admin", str(await client.call(DELETE_RECORDS, request)))
+            except RayQueueError as error:
+                world.trace.add("admin", f"Failed to delete records: {error}")
+            client.disconnect()
+
+        world.loop.spawn(delete())
+        proof = _increase(lambda: replica.start, "records deleted")
+        return Injected(f"delete partition {replica.index} before offset {offset}", _nothing, proof)
+
+    def _administer(self, text: str, request: Any) -> Injected:
+        proof = _increase(lambda: sum(record.partition_epoch for record in self._coordinator.partitions), "changes")
+        self._coordinator.call(request)
+        return Injected(text, _nothing, proof)
+
+    def reassignment(self, victim: Broker) -> Injected:
+        record = self._random.choice(self._coordinator.partitions)
+        target = self._random.sample(list(self._world.brokers), REPLICATION_FACTOR)
+        change = Reassignment(TOPIC_ID, record.partition, None if record.target and target[0] == 1 else target)
+        request = ReassignPartitionsRequest([change], self._random.choice((0, 20_000)))
+        return self._administer(f"reassign partition {record.partition} to {change.replicas}", request)
+
+    def preferred_election(self, victim: Broker) -> Injected:
+        return self._administer("elect the preferred leaders", ElectLeadersRequest(None))
+
+    def unclean_election(self, victim: Broker) -> Injected | None:
+        """Kills all replicas that can lead a partition, and elects another one."""
+        record = self._random.choice(self._coordinator.partitions)
+        if record.candidates >= set(record.replicas) or not self._may_lose_records(victim):
+            return None
+        for broker_id in sorted(record.candidates):
+            self._world.brokers[broker_id].kill()
+        request = ElectLeadersRequest([(TOPIC_ID, record.partition)], unclean=True)
+        self._later(110_000, 150_000, self._coordinator.call, request)
+        proof = _increase(lambda: self._coordinator.partitions[record.partition].unclean_epoch, "epochs later")
+        return Injected(f"unclean election in partition {record.partition}", self._world.start_brokers, proof)
+
+    # The coordinator
+
+    def coordinator_partition(self, victim: Broker) -> Injected:
+        links = between([victim.broker_id], [COORDINATOR])
+        return self._cut(f"separate {victim} from the coordinator", self._random.choice((links, links[:1], links[1:])))
+
+    def coordinator_failover(self, victim: Broker) -> Injected | None:
+        coordinator = self._coordinator
+        if not coordinator.process.alive:
+            return None
+        coordinator.crash()
+        if self._random.random() < 0.5:
+            self._later(100, 50_000, coordinator.take_over)
+        return Injected("kill the coordinator", coordinator.take_over, lambda: "killed")
+
+    def coordinator_pause(self, victim: Broker) -> Injected:
+        process = self._coordinator.process
+        process.pause()
+        proof = _increase(lambda: process.waited, "events waited")
+        return Injected("pause the coordinator", self._coordinator.resume, proof)
+
+    def slow_commits(self, victim: Broker) -> Injected:
+        coordinator = self._coordinator
+        coordinator.commit_delay_us = self._random.choice((20_000, 200_000, 800_000))
+        text = f"delay commits by {coordinator.commit_delay_us // 1000} ms"
+        proof = _increase(lambda: coordinator.commits, "commits")
+        return Injected(text, lambda: setattr(coordinator, "commit_delay_us", 0), proof)
+
+    def lost_responses(self, victim: Broker) -> Injected:
+        coordinator = self._coordinator
+        coordinator.response_loss = 0.5
+        proof = _increase(lambda: coordinator.lost_responses, "responses lost")
+        return Injected("lose the controller's responses", lambda: setattr(coordinator, "response_loss", 0.0), proof)
+
+    def late_metadata(self, victim: Broker) -> Injected | None:
+        process = victim.process
+        if process.delayed_metadata is not None:
+            return None
+        delayed = process.delayed_metadata = []
+        proof = _increase(lambda: len(delayed), "batches waited")
+        return Injected(f"delay the metadata of {victim}", process.release_metadata, proof)
+
+    def late_registration(self, victim: Broker) -> Injected:
+        """Restarts a broker twice, so that the registration of the second process overtakes that of the first."""
+        victim.kill()
+        victim.start()
+        remove_delay = self._network.slow([(victim.broker_id, COORDINATOR)], 4 * MAX_STARTUP_US)
+        process = victim.process
+
+        def restart() -> None:
+            remove_delay()
+            if victim.process is process and victim.alive:
+                victim.kill()
+                victim.start()
+
+        self._world.scheduler.after(MAX_STARTUP_US + 1_000, restart)
+        return Injected(f"delay the registration of {victim}", _nothing, _increase(lambda: victim.starts, "restarts"))

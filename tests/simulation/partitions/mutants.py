@@ -1,134 +1,164 @@
-"""Bugs planted into the cores of replication and coordination, and into their shells, one function each: the simulator
-must catch them, and stay able to."""
+"""Bugs that can be planted in the replication and controller code. The simulation must find each of them.
+
+A mapped reader that keeps a truncated segment is not among them, because simulated files cannot be mapped.
+`tests/unit/storage/test_mapped.py` covers that case.
+"""
 
 from __future__ import annotations
 
-import msgspec
+from functools import partial
+from typing import Any
 
+from msgspec.structs import replace
+
+from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.coordination import partitions
-from rayqueue.coordination.metadata import ClusterState, PartitionRecord
-from rayqueue.replication import events as ev
-from rayqueue.replication.flushing import Flushing
-from rayqueue.replication.follower import OUTSIDE, Follower, State
-from rayqueue.replication.in_sync import InSync
-from rayqueue.replication.leader import Leader
-from rayqueue.replication.progress import Progress
-from tests.simulation.partitions import metadata
-from tests.simulation.partitions.broker import Broker
-from tests.simulation.planting import Mutants
+from rayqueue.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
+from rayqueue.protocol.ipc import LogBatch
+from rayqueue.protocol.replica import Divergence, ReplicatePart
+from rayqueue.replication.isr import FollowerState, IsrTracker
+from rayqueue.replication.partition import Partition, _end_of_epoch
+from rayqueue.replication.replica_manager import ReplicaManager
+from rayqueue.storage.log import Log
+from tests.simulation.framework import Mutants
+from tests.simulation.partitions.broker import ReplicaProcess
+
+_start_following = Partition._start_following
+_append_as_follower = Partition.append_as_follower
+_update = Partition.update
+_reject = IsrTracker.reject
+_update_isr = IsrTracker.update
 
 
-def ack_before_replication(self: Leader, durable: int) -> int:
-    """What the leader holds counts as committed."""
-    return durable
+# The leader
 
 
-def truncate_by_high_watermark(self: Follower) -> list[ev.Effect]:
-    """A follower first cuts off what it does not know to be committed (KIP-101 tells what comes of it)."""
-    if self.leader == ev.NO_LEADER:
-        return []
-    self.state = State.CUTTING
-    return [ev.Truncate(self._log.high_watermark)]
+def ack_before_replication(self: IsrTracker, leader_offset: int, min_insync_replicas: int) -> int:
+    return leader_offset
 
 
-def follow_any_epoch(self: Follower, leader_epoch: int) -> bool:
-    """Whoever feeds is the leader."""
-    return True
+def shrink_isr_before_commit(self: IsrTracker, isr: frozenset[int]) -> None:
+    self._proposal_pending = True
+    self.isr = self.maximal_isr = isr
 
 
-def skip_the_flush(self: Flushing) -> None:
-    """What is written counts as durable, whatever the topic asks for."""
-    self.durable_end = max(self.durable_end, self._log.written_end)
+def join_below_epoch_start(self: IsrTracker, follower: FollowerState, high_watermark: int) -> bool:
+    return follower.subscription is not None and follower.end_offset >= high_watermark
 
 
-def lead_on_after_a_restart(self: Broker, state: ClusterState) -> bool:
-    """What was committed for the process before is taken for one's own."""
-    return True
-
-
-def shrink_at_once(self: InSync, isr: frozenset[int]) -> None:
-    """What is proposed counts as if it were committed, a removal too."""
-    self.outstanding = True
-    self.committed = self.maximal = isr
-
-
-def join_without_epoch_start(self: Leader, follower: Progress) -> bool:
-    """The high watermark as this leader knows it is enough."""
-    return follower.feed is not None and follower.end >= self._log.high_watermark
-
-
-def count_any_incarnation(self: Leader, event: ev.FollowAcked, follower: Progress) -> bool:
-    """An ack is an ack, whoever of its broker's processes said it."""
-    return event.leader_epoch == self.leader_epoch
-
-
-def forget_what_was_refused(self: InSync, partition_epoch: int, retry_ms: int) -> None:
-    """A refused addition counts no more, though it may have been taken when it was asked for first."""
+def forget_rejected_member(self: IsrTracker, partition_epoch: int, now_s: float) -> None:
+    _reject(self, partition_epoch, now_s)
     if partition_epoch == self.partition_epoch:
-        self.outstanding, self.retry_ms, self.maximal = False, retry_ms, self.committed
+        self.maximal_isr = self.isr
 
 
-def cut_where_the_leader_says(self: Follower, epoch: int, end: int, now_ms: int) -> list[ev.Effect]:
-    """The end of an epoch that this log has nothing of is taken for an offset of it: it may lie inside of a batch."""
-    log = self._log
-    end = min(end, log.epochs.end_of(epoch, log.log_end)[1])
-    if self.state is State.FED or not log.settled or end >= log.log_end:
-        return self._fault(now_ms, OUTSIDE)
-    self.state = State.CUTTING
-    return [ev.Truncate(end) if end >= log.log_start else ev.ResetLog(end)]
+def keep_acks_across_restart(self: IsrTracker, record: PartitionRecord, incarnations: Any, now_s: float) -> Any:
+    for broker_id, follower in self.followers.items():
+        if follower.incarnation != incarnations.get(broker_id, ""):
+            follower.incarnation, follower.session_number = incarnations.get(broker_id, ""), 0
+    return _update_isr(self, record, incarnations, now_s)
 
 
-def count_unclean_starts_as_clean(self: Broker) -> bool:
-    """Whatever the machine has lost, its replicas are as good as they were."""
-    return False
+# The follower
 
 
-def leave_a_process_that_was_replaced(self: Broker) -> None:
-    """It goes on, though nobody takes anything of it any more."""
+def truncate_to_high_watermark(self: Partition) -> None:
+    if self._following and not self._busy and self.high_watermark < self.log.end_offset:
+        self._rewrite_log(partial(self._truncate, self.log, self.high_watermark))
+    else:
+        _start_following(self)
 
 
-def start_unnoticed(state: ClusterState, partition: PartitionRecord, broker_id: int) -> None:
-    """A new process is as good as the one before: in sync, and the leader in the same epoch."""
+def keep_following_old_leader(self: Partition, assignment: Any) -> None:
+    """The follower adopts the new epoch, but keeps its subscription to the previous leader for as long as it works."""
+    if self._logs_match and assignment.record.leader not in (NO_LEADER, self._context.broker_id):
+        self.leader_epoch = assignment.record.leader_epoch
+    _update(self, assignment)
 
 
-def join_by_number(state: ClusterState, partition: PartitionRecord, broker_id: int, incarnation: str) -> None:
-    """Whichever process of a broker was caught up, the one that is there now joins the ISR (KIP-903 tells why not)."""
+def truncate_at_leaders_offset(self: Partition, log: Log, divergence: Divergence) -> int:
+    """The follower uses the end of an epoch that it does not have, which can be inside one of its batches."""
+    return min(divergence.offset, _end_of_epoch(log, divergence.epoch)[1])
 
 
-def eligible_for_ever(state: ClusterState, partition: PartitionRecord, isr: list[int]) -> list[int]:
-    """Who leaves the ISR may lead, also where those that are left go on without it."""
+def ignore_tombstone_horizon(self: Partition, part: ReplicatePart, batches: list[LogBatch]) -> None:
+    _append_as_follower(self, replace(part, tombstone_horizon=0), batches)
+
+
+# Durability, restarts and damage
+
+
+def skip_fsync(self: Partition, log: Log) -> None:
+    self._durable_offset = max(self._durable_offset, log.end_offset)
+
+
+def resume_old_epoch(self: ReplicaManager, state: ClusterState) -> bool:
+    return True
+
+
+def treat_unclean_start_as_clean(self: ShutdownState, boot_id: str, device: int) -> ShutdownState:
+    return ShutdownState(boot_id, device, False, False, False, self.incarnation)
+
+
+def continue_after_replacement(self: ReplicaProcess) -> None:
+    pass
+
+
+def hide_damage(self: Partition) -> bool:
+    """The replica starts again from empty without waiting for the controller."""
+    return True
+
+
+def quarantine_without_newer_epoch(self: Partition) -> bool:
+    record, broker_id = self.record, self._context.broker_id
+    return record.leader not in (NO_LEADER, broker_id) and broker_id not in record.candidates
+
+
+# The controller
+
+
+def ignore_restart(state: ClusterState, partition: PartitionRecord, broker_id: int) -> None:
+    pass
+
+
+def accept_any_isr_member(state: ClusterState, partition: PartitionRecord, broker_id: int, incarnation: str) -> None:
+    pass
+
+
+def stay_eligible_forever(state: ClusterState, partition: PartitionRecord, isr: list[int]) -> list[int]:
     return sorted({*partition.elr, *partition.isr} - set(isr))
 
 
-def lead_by_first_come(state: ClusterState, partition: PartitionRecord, there: int) -> PartitionRecord | None:
-    """Of those that started uncleanly the first that is there leads, whatever the others may hold."""
-    if not partition.awaits_log_ends:
+def elect_first_to_return(state: ClusterState, partition: PartitionRecord, caller: int) -> PartitionRecord | None:
+    if not partition.awaits_log_ends or caller not in partition.candidates:
         return None
-    epochs = {"leader_epoch": partition.leader_epoch + 1, "partition_epoch": partition.partition_epoch + 1}
-    return msgspec.structs.replace(partition, leader=there, isr=[there], unclean=[], **epochs)
+    return partitions._with_leader(partitions._changed(partition, isr=[caller], unclean=[]), caller)
 
 
-def lead_on_with_less(record: PartitionRecord, me: int) -> bool:
-    """What the disk has lost is not asked of anybody."""
-    return False
+def keep_suspect_eligible(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord:
+    record = partitions.remove_from_isr(state, partition, broker_id) or partitions._changed(partition)
+    return partitions._with_leader(replace(record, suspect=sorted({*record.suspect, broker_id})), record.leader)
 
 
 MUTANTS: Mutants = {
-    "ack before replication": (Leader, "_committed_end", ack_before_replication),
-    "truncate by high watermark": (Follower, "start", truncate_by_high_watermark),
-    "no epoch check on a follower": (Follower, "_of_my_epoch", follow_any_epoch),
-    "skipped flush": (Flushing, "_settle", skip_the_flush),
-    "old epoch after a restart": (Broker, "is_mine", lead_on_after_a_restart),
-    "shrunk ISR before it is committed": (InSync, "propose", shrink_at_once),
-    "join without the epoch start": (Leader, "_may_join", join_without_epoch_start),
-    "ack of a stale incarnation": (Leader, "_counts", count_any_incarnation),
-    "refused addition forgotten": (InSync, "refuse", forget_what_was_refused),
-    "cut inside of a batch": (Follower, "_diverged", cut_where_the_leader_says),
-    "unclean start counted as clean": (Broker, "started_uncleanly", count_unclean_starts_as_clean),
-    "replaced process goes on": (Broker, "start_anew", leave_a_process_that_was_replaced),
-    "start that changes nothing": (partitions, "on_clean_restart", start_unnoticed),
-    "member by its number": (partitions, "_check_isr_member", join_by_number),
-    "eligible for ever": (partitions, "_next_elr", eligible_for_ever),
-    "logs not compared": (partitions, "elect_by_log_end", lead_by_first_come),
-    "lost records not told": (metadata, "is_counted_on", lead_on_with_less),
+    "ack before replication": (IsrTracker, "replicated_offset", ack_before_replication),
+    "shrunken ISR used before commit": (IsrTracker, "_start_proposal", shrink_isr_before_commit),
+    "join below the epoch start": (IsrTracker, "_may_join", join_below_epoch_start),
+    "rejected member forgotten": (IsrTracker, "reject", forget_rejected_member),
+    "ack of a stale incarnation": (IsrTracker, "update", keep_acks_across_restart),
+    "truncation by high watermark": (Partition, "_start_following", truncate_to_high_watermark),
+    "no epoch check on a follower": (Partition, "update", keep_following_old_leader),
+    "truncation inside a batch": (Partition, "_divergence_point", truncate_at_leaders_offset),
+    "tombstone horizon ignored": (Partition, "append_as_follower", ignore_tombstone_horizon),
+    "skipped fsync": (Partition, "_update_durable_offset", skip_fsync),
+    "old epoch resumed": (ReplicaManager, "_is_registered", resume_old_epoch),
+    "unclean start treated as clean": (ShutdownState, "restarted", treat_unclean_start_as_clean),
+    "replaced process continues": (ReplicaProcess, "_exit_replaced", continue_after_replacement),
+    "damage not reported": (Partition, "_may_quarantine", hide_damage),
+    "quarantine without a newer epoch": (Partition, "_may_quarantine", quarantine_without_newer_epoch),
+    "restart ignored": (partitions, "on_clean_restart", ignore_restart),
+    "ISR member of any incarnation": (partitions, "_check_isr_member", accept_any_isr_member),
+    "eligible forever": (partitions, "_next_elr", stay_eligible_forever),
+    "logs not compared": (partitions, "elect_by_log_end", elect_first_to_return),
+    "suspect replica stays eligible": (partitions, "mark_suspect", keep_suspect_eligible),
 }

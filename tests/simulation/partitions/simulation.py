@@ -1,135 +1,119 @@
-"""Simulated replicated partitions: three brokers, two partitions under faults, then left in peace, when they must
-converge.
+"""One random run of the partition simulation. It has three phases.
 
-safety    faults, producers, consumers; every invariant after every event
-service   all faults healed, then one broker is lost, and nobody starts it again: the others lead all, in time
-liveness  that one too is back: every replica in sync and equal, everything committed, every batch answered, in time
+1. Safety: clients produce and consume while the nemesis injects faults.
+2. Availability: the faults are healed and one broker is killed. The others must take over its partitions.
+3. Liveness: that broker returns. All replicas must become equal, and consumers must read every record again.
+
+The checker verifies the invariants during all phases.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 
-from rayqueue.testing.simulation.nemesis import Nemesis
-from tests.simulation.partitions.faults import Faults
-from tests.simulation.partitions.faults_loss import LossFaults
+from rayqueue.protocol.batch_header import NO_PRODUCER
+from tests.simulation.framework import Nemesis, Result, problem_of
+from tests.simulation.partitions.faults import KINDS, Faults
 from tests.simulation.partitions.world import World
-from tests.simulation.result import Result, problem_of
 
-OPERATIONS = 200
-FAULTS = 5
-KINDS = 7
-BUSY_US = 200_000  # clients work for so long at both ends of a peace
-SAFETY_US_MAX = 200_000_000
-SERVICE_US_MAX = LIVENESS_US_MAX = 30_000_000
+MIN_ACKS = 40
+MIN_FAULTS = 6
+KINDS_PER_RUN = 7  # Faults of a few kinds overlap more often than faults of all kinds would.
+PARTITIONS = 2
+
+
+def _random_settings(random: Random) -> dict[str, object]:
+    settings: dict[str, object] = {"segment.bytes": random.choice((4_000, 10_000, 1 << 30))}
+    settings |= random.choice(({"flush.messages": 1}, {"flush.messages": 1}, {"flush.messages": 4}, {}, {}, {}))
+    compaction = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.bytes": 4_000, "segment.ms": 300}
+    retention = random.choice(({"retention.records": 10}, {"retention.ms": 500, "segment.ms": 200}))
+    return settings | random.choice(({}, {}, {}, retention, compaction))
 
 
 class Simulation:
     """One run.
 
     Args:
-        kinds: of faults; by default some are drawn: a few kinds meet more often than all of them would.
+        seed: Determines everything that happens.
+        trace: Whether to keep a trace. It does not change the run.
+        kinds: The kinds of faults. By default, the seed selects some.
     """
 
     def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = ()) -> None:
         self.seed = seed
-        self.world = world = World(seed, trace)
-        usual = Faults(world).all()
-        drawn = kinds or world.random.sample(sorted(usual), KINDS)
-        faults = {**usual, **LossFaults(world).all()}
+        random = Random(seed)
+        settings = _random_settings(random)
+        kinds = kinds or ["kill", *random.sample(KINDS, KINDS_PER_RUN)][random.random() < 0.8 :]
+        self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace)
+        world.trace.add("settings", f"{settings}, faults {kinds}")
+        faults = Faults(world)
         self.nemesis = Nemesis(
-            world.scheduler, world.random, world.trace, {name: faults[name] for name in drawn}, 250_000, 1_500_000
+            world.scheduler, random, world.trace, {kind: faults.by_name(kind) for kind in kinds}, 300_000, 1_500_000
         )
 
     def run(self) -> Result:
-        """All phases; never raises for what the simulated code does wrong."""
-        world = self.world
-        problem = problem_of(world.trace, self._safety, self._service, self._liveness)
-        unknown = sum(client.unknown for client in world.clients)
-        counts = {
-            "operations known": self._operations() - unknown,
-            "unknown": unknown,
-            "acks": world.checker.acked,
-            "leader epochs": sum(state.leader_epoch for state in world.coordinator.partitions),
-            "truncations": world.checker.truncations,
-        }
+        """Runs all phases. A failure of the simulated code is reported in the result."""
+        with self.world as world:
+            problem = problem_of(world.trace, self._check_safety, self._check_availability, self._check_liveness)
         return Result(
             simulation="partitions",
             seed=self.seed,
             problem=problem,
-            counts=counts,
+            counts={**world.checker.counts, "epochs": sum(one.leader_epoch for one in world.coordinator.partitions)},
             faults=self.nemesis.in_effect,
             events=world.scheduler.steps,
             virtual_s=world.scheduler.now_us / 1e6,
             trace=world.trace.lines,
         )
 
-    def _safety(self) -> None:
+    def _check_safety(self) -> None:
         world = self.world
-        for broker in world.brokers.values():
-            broker.start(world.config)
-        for client in world.clients:
-            client.start()
+        think_s = world.random.choice((0.1, 0.2, 0.4))
+        for index, producer_id in ((0, 0), (1, 1), (0, 2), (world.random.randrange(PARTITIONS), NO_PRODUCER)):
+            producer = world.new_producer(index, producer_id)
+            producer.think_s = think_s
+            world.loop.spawn(producer.run())
+        for index in range(PARTITIONS):
+            world.loop.spawn(world.new_consumer(index).run())
         self.nemesis.start()
-        enough = world.scheduler.run(SAFETY_US_MAX, self._enough)
-        assert enough, f"{self._operations()} operations and {len(self.nemesis.in_effect)} faults in all that time"
+        # Some combinations of faults allow almost no progress, or have no effect.
+        world.run_until(
+            lambda: len(self.nemesis.in_effect) >= MIN_FAULTS and world.checker.counts["acks"] >= MIN_ACKS, 12.0
+        )
 
-    def _operations(self) -> int:
-        return sum(client.done + client.unknown for client in self.world.clients)
-
-    def _enough(self) -> bool:
-        return len(self.nemesis.in_effect) >= FAULTS and self._operations() >= OPERATIONS
-
-    def _service(self) -> None:
+    def _check_availability(self) -> None:
         world, random = self.world, self.world.random
-        world.trace.add("peace", "all faults are healed")
+        world.trace.add("phase", "availability")
         self.nemesis.heal()
-        self._start_all()
-        self._peace(random.choice((0, 100_000, 3_000_000)))
-        lost = random.choice([broker for broker in world.brokers.values() if broker.alive])
-        world.trace.add("loss", lost.incarnation)
+        world.start_brokers()
+        world.run_for(random.choice((0.0, 0.1, 0.4)))
+        for producer in world.producers:
+            producer.idle = True
+        world.run_for(random.choice((0.0, 0.0, 2.0)))  # An idle cluster must also notice a failure.
+        world.start_brokers()
+        lost = random.choice(list(world.brokers.values()))
         lost.kill()
-        if random.random() < 0.5:  # its node had the active coordinator, or the next one to go has
-            world.coordinator.crash_at(random.randint(1, 3))
-        done = world.scheduler.run(world.scheduler.now_us + SERVICE_US_MAX, lambda: not world.checker.served())
-        assert done, f"{lost.incarnation} is lost, and not replaced: {world.checker.served()}"
+        if random.random() < 0.5:
+            world.coordinator.fail_over_after(random.randint(1, 3))
+        assert world.run_until(lambda: not self._unavailable()), f"Without {lost}, {self._unavailable()}"
 
-    def _peace(self, duration_us: int) -> None:
-        """In the middle of a long peace the clients rest: an idle cluster is a case of its own, and thousands of
-        operations without a fault would take longer than the rest of the run."""
-        scheduler, clients = self.world.scheduler, self.world.clients
-        end_us = scheduler.now_us + duration_us
-        if duration_us > 2 * BUSY_US:
-            scheduler.run(scheduler.now_us + BUSY_US)
-            for client in clients:
-                client.rests = True
-            scheduler.run(end_us - BUSY_US)
-            for client in clients:
-                client.go_on()
-        scheduler.run(end_us)
-
-    def _start_all(self) -> None:
-        for broker in self.world.brokers.values():
-            if not broker.alive:
-                broker.start(self.world.config)
-
-    def _liveness(self) -> None:
+    def _unavailable(self) -> str:
+        """Describes a partition that could have all live replicas in its ISR and does not, or returns ""."""
         world = self.world
-        self._start_all()
-        for producer in world.producers:
-            producer.over = True
-        done = world.scheduler.run(world.scheduler.now_us + LIVENESS_US_MAX, self._converged)
-        assert done, f"not converged: {self._lacking()}"
+        for record in world.coordinator.partitions:
+            alive = {broker_id for broker_id in record.replicas if world.brokers[broker_id].alive}
+            is_damaged = any(world.checker.replicas[broker_id, record.partition].damaged for broker_id in alive)
+            can_lead = not alive.isdisjoint((*record.isr, *record.elr)) and not is_damaged
+            if can_lead and (record.leader not in alive or set(record.isr) != alive):
+                return f"the metadata remains {record}."
+        return ""
 
-    def _converged(self) -> bool:
-        return not self._lacking()
-
-    def _lacking(self) -> str:
+    def _check_liveness(self) -> None:
         world = self.world
-        for producer in world.producers:
-            if producer.waiting:
-                return f"{producer.name} waits"
+        world.trace.add("phase", "liveness")
+        world.start_brokers()
         for consumer in world.consumers:
-            if consumer.offset < world.checker.committed[consumer.partition].end:
-                return f"{consumer.name} has read to {consumer.offset}"
-        return world.checker.converged()
+            world.loop.call_soon(consumer.rewind)
+        world.run_for(0.5)  # Faults that were scheduled before the healing have happened by now.
+        world.converge()

@@ -8,9 +8,7 @@ from random import Random
 from rayqueue.raft import messages
 from rayqueue.raft.log import RaftLog
 from rayqueue.raft.messages import MEMBERSHIP, Membership, Voter
-from rayqueue.testing.simulation.nemesis import Injected
-from rayqueue.testing.simulation.network import Network, between
-from rayqueue.testing.simulation.scheduler import Scheduler
+from tests.simulation.framework import Injected, Network, Scheduler, between
 from tests.simulation.quorum.node import Checker, DiskState, Node
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rayqueue.raft.log import RaftLog
 from rayqueue.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, Voter, VoteRequest
 from rayqueue.raft.raft import Candidate, Follower, Leader, RaftNode, WriteTracker
-from tests.simulation.planting import Mutants
+from tests.simulation.framework import Mutants
 
 _on_vote_request = RaftNode._on_vote_request
 _send_after_writes = RaftNode.send_after_writes

@@ -29,12 +29,7 @@ from rayqueue.raft.messages import (
     decode_membership,
 )
 from rayqueue.raft.raft import Leader, RaftConfig, RaftNode
-from rayqueue.testing.simulation.clock import Clock
-from rayqueue.testing.simulation.disk import Disk
-from rayqueue.testing.simulation.network import Network
-from rayqueue.testing.simulation.process import Process
-from rayqueue.testing.simulation.scheduler import Scheduler
-from rayqueue.testing.simulation.trace import Trace
+from tests.simulation.framework import Clock, Disk, Network, Process, Scheduler, Trace
 from tests.simulation.quorum import formatting
 
 

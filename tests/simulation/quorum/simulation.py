@@ -17,13 +17,9 @@ from rayqueue.coordination.placement import voters_wanted
 from rayqueue.raft import messages
 from rayqueue.raft.messages import Membership, Voter, first_entries
 from rayqueue.raft.raft import RaftConfig
-from rayqueue.testing.simulation.nemesis import Nemesis
-from rayqueue.testing.simulation.network import Network
-from rayqueue.testing.simulation.scheduler import Scheduler
-from rayqueue.testing.simulation.trace import Trace
+from tests.simulation.framework import Nemesis, Network, Result, Scheduler, Trace, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node, Response
-from tests.simulation.result import Result, problem_of
 
 TIMEOUT_US = 1_500_000
 RETRY_US = 60_000

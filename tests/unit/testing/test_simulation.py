@@ -6,13 +6,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from rayqueue.testing.simulation.clock import Clock
-from rayqueue.testing.simulation.disk import Disk
-from rayqueue.testing.simulation.nemesis import Injected, Nemesis
-from rayqueue.testing.simulation.network import Network, between
-from rayqueue.testing.simulation.process import Process
-from rayqueue.testing.simulation.scheduler import Scheduler
-from rayqueue.testing.simulation.trace import Trace
+from tests.simulation.framework import Clock, Disk, Injected, Nemesis, Network, Process, Scheduler, Trace, between
 
 
 def order_of_ties(seed: int) -> tuple[str, ...]:
