@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -267,7 +268,7 @@ def test_late_first_heartbeat_of_an_older_connection_is_rejected(groups: Groups)
         assert older.call(rpc.GROUP_HEARTBEAT, join_request("a"), TIMEOUT_S).error == errors.StaleMemberEpoch.code
 
 
-def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch):
+def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch, caplog):
     monkeypatch.setattr(group_coordinator, "MAX_UNREAD_PUSHES", 0)
     actor, member_id = groups.cluster._groups[0], "m" * 249
     join_and_leave = cycle([join_request("other"), rpc.GroupHeartbeatRequest("g", "other", rpc.LEAVE_EPOCH)])
@@ -276,6 +277,7 @@ def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch):
         with closing(await Connector("").connect(HOST, actor.port, TIMEOUT_S)) as stalled:
             epoch = (await stalled.call(rpc.GROUP_HEARTBEAT, join_request(member_id), TIMEOUT_S)).member_epoch
             (server_end,) = [stream._connection for stream in actor._streams.values()]
+            server_end.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
             stalled.pause_reading()
             while not server_end.closed:
                 for _ in range(1_000 if stalled.writable else 0):
@@ -285,4 +287,5 @@ def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch):
                     assert groups.call(rpc.GROUP_HEARTBEAT, next(join_and_leave)).error == 0
 
     asyncio.run(flood_and_rebalance())
+    assert (group_coordinator.__name__, "WARNING") in [(record.name, record.levelname) for record in caplog.records]
     assert groups.offsets() == [1]
