@@ -133,7 +133,7 @@ class PartitionRecord(_Record, frozen=True, tag=6):
         isr: The in-sync replicas.
         elr: The eligible leader replicas (KIP-966). They are not in the ISR, but have every committed record.
         leader: A member of the ISR, or `NO_LEADER`.
-        leader_epoch: Increases with every election, and when a replica becomes suspect.
+        leader_epoch: Increases with every election, and when a replica becomes suspect or is removed.
         partition_epoch: Increases with every record.
         unclean: The replicas that had an unclean shutdown while they were in the ISR or the ELR.
         target: The replicas after the current reassignment, or an empty list if there is no reassignment.

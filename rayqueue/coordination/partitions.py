@@ -613,7 +613,9 @@ def _with_replicas(state: ClusterState, partition: PartitionRecord, replicas: li
         adding=[],
     )
     if partition.leader in replicas:
-        return record
+        # A removed replica deletes its log when it applies this record. If it is added again, it must not join the ISR
+        # before that, which the new leader epoch prevents.
+        return record if set(partition.replicas) <= set(replicas) else _with_leader(record, partition.leader)
     if partition.leader == NO_LEADER:  # The replicas that the partition is waiting for must stay.
         return record if partition.candidates <= set(replicas) else None
     online = [replica for replica in replicas if replica in record.isr and state.is_online(partition, replica)]

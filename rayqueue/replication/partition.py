@@ -269,6 +269,10 @@ class Partition:
         self._fetch_failures = 0
         self._fetch_failing_since_s = 0.0
         self._fetch_error = ""
+        # The lowest tombstone horizon of the leaders from which this process has copied batches since it emptied the
+        # log. Tombstones below it are not needed. The log's own horizon does not show that, because a later leader
+        # may not have compacted yet and may have sent the deleted values.
+        self._source_horizon = 0
 
         self._quarantine_attempts = 0
         self._quarantine_may_exist = True
@@ -677,11 +681,13 @@ class Partition:
         """Appends the batches that the leader has sent, and adopts its watermarks."""
         log = self.log
         assert log is not None and self._following
-        if part.tombstone_horizon > max(log.end_offset, log.tombstone_horizon):
+        if part.tombstone_horizon > max(log.end_offset, self._source_horizon):
             # The leader has removed tombstones that this replica never received. Their keys would survive here.
             self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
             return
         if batches:
+            if part.tombstone_horizon < self._source_horizon:
+                self._source_horizon = part.tombstone_horizon
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
                 # The leader's log starts inside this batch, but a log stores only whole batches.
@@ -803,6 +809,7 @@ class Partition:
         states = ProducerStateManager(producers)
         await self._on_disk(log.reset, start_offset, tombstone_horizon)
         self.producers = states
+        self._source_horizon = max(self._source_horizon, tombstone_horizon)
         self._adopt_offsets(log, start_offset)
         await self._save_producers(log, start_offset, durable=True)
         if batches:
@@ -1246,7 +1253,7 @@ class Partition:
             return
         self.log, self._open_error = log, None
         log.config = self.config
-        self._durable_offset = self._required_flush_offset = 0
+        self._durable_offset = self._required_flush_offset = self._source_horizon = 0
         # Everything in the log of an only replica is committed.
         self._adopt_offsets(log, log.end_offset if len(self.record.replicas) == 1 else log.high_watermark)
         if log.corrupt_offset is not None:

@@ -126,11 +126,16 @@ def create_marker(files: FileSystem, marker: str) -> None:
     files.open_append(marker)
 
 
-def confirm_marker(files: FileSystem, marker: str, directory: str) -> None:
-    """Records that the log has a durable checkpoint, whose absence even a power loss cannot explain."""
+def sync_parents(files: FileSystem, directory: str) -> None:
+    """Makes the name of a new log's directory durable, and that of the directory around it."""
     parent = os.path.dirname(directory)
     files.sync_directory(parent)
     files.sync_directory(os.path.dirname(parent))
+
+
+def confirm_marker(files: FileSystem, marker: str, directory: str) -> None:
+    """Records that the log has a durable checkpoint, whose absence even a power loss cannot explain."""
+    sync_parents(files, directory)
     files.make_directory(os.path.dirname(marker))
     files.append(files.open_append(marker), [b"\n"], 1)
 

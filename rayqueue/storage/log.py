@@ -413,6 +413,8 @@ class Log:
                 segment.sync()
             if new:
                 self.files.sync_directory(self.directory)
+                if not self._marker_confirmed:
+                    checkpoints.sync_parents(self.files, self.directory)
         except OSError as error:
             raise (self._write_error if error.errno in (errno.EMFILE, errno.ENFILE) else self._fail)(error) from error
         self.flushed_offset = end

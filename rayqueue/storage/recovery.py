@@ -294,7 +294,8 @@ class _Recovery:
             write_checkpoint(files, directory, checkpoint)
         if files.size(self._marker) is None:
             create_marker(files, self._marker)
-        appendable = bool(segments) and self._kept[-1].file_size == segments[-1].size
+        # The size must be read again, because the repair may have added an end-of-stream marker.
+        appendable = bool(segments) and files.size(segments[-1].data_path) == segments[-1].size
         return RecoveredLog(checkpoint, segments, appendable, [pair for pair in self._leader_epochs if pair[1] < end])
 
     def _repair_segment(self, scanned: _ScannedSegment) -> None:

@@ -156,7 +156,7 @@ class Broker:
             if source == directory and is_hosted and partition.suspect:
                 self.checker.quarantining(replica)
             elif source == directory:
-                replica.damaged, replica.start, replica.end = False, 0, 0
+                self.checker.deleting_log(replica)
             elif source == directory + QUARANTINE_SUFFIX:
                 self.checker.deleting_quarantine(replica)
 
@@ -231,6 +231,8 @@ class ReplicaProcess:
 
     async def stop(self) -> None:
         """Shuts down cleanly."""
+        if self._stopping:
+            return
         self._stopping = True
         self._main.cancel()
         if self.manager is not None:

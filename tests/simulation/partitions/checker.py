@@ -2,7 +2,7 @@
 
 The checker keeps the *committed log* of each partition, which grows whenever a leader's high watermark passes its end.
 
-* Only one process leads in a leader epoch, and an epoch and an offset identify one record.
+* Only one process leads in a leader epoch, and its followers append only records from its log.
 * A new leader and every member of the ISR have all committed records.
 * The ISR that a leader waits for includes the controller's ISR.
 * A high watermark decreases only with a truncation, and a log equals the committed log below it.
@@ -88,6 +88,7 @@ class History:
         self.committed: list[LogRecord] = []
         self.appended: dict[tuple[int, int], LogRecord] = {}  # By leader epoch and offset.
         self.leaders: dict[int, str] = {}  # The incarnation that led each epoch.
+        self.inherited: dict[int, list[LogRecord | None]] = {}  # The log of each epoch's leader at its election.
         self.last_offsets: dict[bytes, int] = {}  # By key.
         self.last_sequences: dict[int, tuple[int, int]] = {}  # The epoch and the sequence, by producer id.
         self.deletable = 0
@@ -142,16 +143,17 @@ class Checker:
             for offset, key_value in zip(offsets, self.produced[bytes(batch.body)], strict=True):
                 sequence = header.base_sequence + offset - header.base_offset
                 record = LogRecord(epoch, header.producer_id, header.producer_epoch, sequence, key_value)
-                assert partition.leader or history.appended[epoch, offset] == record, (
-                    f"{replica} replicates {record} at offset {offset}, but that epoch has another record there."
-                )
+                if partition.leader is None:
+                    is_inherited = record in history.inherited[partition.leader_epoch][offset : offset + 1]
+                    is_new = epoch == partition.leader_epoch and history.appended[epoch, offset] == record
+                    assert is_inherited or is_new, f"{replica} appends {record}, which is not in its leader's log."
                 history.appended[epoch, offset] = record
                 replica.records.append(record)
 
     def observe(self, partition: ObservedPartition) -> None:
         """Checks a replica after its process has run."""
         replica, log, leader = partition.replica, partition.log, partition.leader
-        if log is None or log.closed:
+        if log is None or log.closed or not self._coordinator.partitions:  # The topic may have been deleted.
             return
         history, record = self.histories[partition.index], self._coordinator.partitions[partition.index]
         if (log.start_offset, log.end_offset) != (replica.start, replica.end):
@@ -162,16 +164,18 @@ class Checker:
             if has_shrunk:
                 self.counts["truncations"] += 1
                 self._check_isr(record)
+        was_in_isr, partition.in_isr = partition.in_isr, replica.broker_id in partition.record.isr
+        if self.compacted and partition.in_isr and not (was_in_isr or replica.damaged or partition._busy):
+            self.check_content(replica, log)
         if leader is None:
             return
         is_current = record.leader_epoch == partition.leader_epoch
         if history.leaders.get(partition.leader_epoch) != partition.incarnation:
             first = history.leaders.setdefault(partition.leader_epoch, partition.incarnation)
             assert first == partition.incarnation, f"{first} and {partition.incarnation} led in the same epoch."
+            history.inherited[partition.leader_epoch] = replica.records[: replica.end]
             if is_current:
                 self._check_complete(replica, "leads")
-                if self.compacted and not replica.damaged:
-                    self.check_content(replica, log)
         if is_current:
             assert leader.maximal_isr.issuperset(record.isr), (
                 f"{replica} waits for {sorted(leader.maximal_isr)}, but the ISR is {record.isr}."
@@ -233,6 +237,12 @@ class Checker:
         replica.damaged, replica.start, replica.end = False, 0, 0
         if record.unclean_epoch < 0:
             assert replica.broker_id not in record.candidates, f"{replica} is quarantined, but can be elected."
+
+    def deleting_log(self, replica: Replica) -> None:
+        """Checks that a replica may delete its log after a reassignment."""
+        replica.damaged, replica.start, replica.end = False, 0, 0
+        for record in self._coordinator.partitions:
+            self._check_isr(record)
 
     def deleting_quarantine(self, replica: Replica) -> None:
         """Checks that the quarantined files are no longer needed."""
@@ -309,6 +319,7 @@ class ObservedPartition(Partition):
         self.incarnation = self._context.incarnation
         self.replica = checker.replicas[self._context.broker_id, self.index]
         self.replica.partition = self
+        self.in_isr = False
         self._checker = checker
 
     def _append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:

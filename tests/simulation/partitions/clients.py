@@ -31,7 +31,7 @@ from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 
 REQUEST_TIMEOUT_S = 0.4
 MAX_ATTEMPTS = 12
-KEYS = 8
+KEYS = 20
 # These errors are not retriable in general. Here they last only until a fault is healed or the metadata has arrived.
 _TOLERATED_CODES = (StorageError.code, CorruptRecord.code, UnknownTopicOrPartition.code)
 
@@ -110,7 +110,8 @@ class Producer(Client):
         """Sends random records. A new producer sends its first batch alone, as the real client does."""
         random = self._random
         while True:
-            await self._pause(self.think_s)
+            # The producers slow down in a run with few outages, where more records would only cost time.
+            await self._pause(max(self.think_s, self._checker.counts["acks"] / 200))
             if self.idle:
                 await asyncio.sleep(0.2)
                 continue

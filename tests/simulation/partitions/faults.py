@@ -6,7 +6,9 @@ the controller knows of another complete replica.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 from rayqueue.errors import RayQueueError
@@ -51,6 +53,8 @@ KINDS = (
     "lost responses",
     "late metadata",
     "late registration",
+    "late proposal",
+    "unconfirmed proposal",
 )
 
 
@@ -62,6 +66,11 @@ def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
     """Returns a proof that reports how much a counter has increased since this call."""
     before = counter()
     return lambda: f"{counter() - before} {unit}" if counter() > before else ""
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(0.005)
 
 
 class Faults:
@@ -368,12 +377,17 @@ class Faults:
     def unclean_election(self, victim: Broker) -> Injected | None:
         """Kills all replicas that can lead a partition, and elects another one."""
         record = self._random.choice(self._coordinator.partitions)
-        if record.candidates >= set(record.replicas) or not self._may_lose_records(victim):
+        if record.candidates >= set(record.replicas):
             return None
+
+        def elect() -> None:
+            # A damaged replica that is elected becomes the only copy, which needs an operator.
+            if not any(broker.replicas[record.partition].recovering for broker in self._brokers):
+                self._coordinator.call(ElectLeadersRequest([(TOPIC_ID, record.partition)], unclean=True))
+
         for broker_id in sorted(record.candidates):
             self._world.brokers[broker_id].kill()
-        request = ElectLeadersRequest([(TOPIC_ID, record.partition)], unclean=True)
-        self._later(110_000, 150_000, self._coordinator.call, request)
+        self._later(110_000, 150_000, elect)
         proof = _increase(lambda: self._coordinator.partitions[record.partition].unclean_epoch, "epochs later")
         return Injected(f"unclean election in partition {record.partition}", self._world.start_brokers, proof)
 
@@ -434,3 +448,58 @@ class Faults:
 
         self._world.scheduler.after(MAX_STARTUP_US + 1_000, restart)
         return Injected(f"delay the registration of {victim}", _nothing, _increase(lambda: victim.starts, "restarts"))
+
+    # Races around a proposal that adds a follower to the ISR
+
+    def _during_proposal(self, leader: Broker, script: Callable[..., Any]) -> Injected | None:
+        """Restarts a follower, and runs `script` when the leader is about to propose that it rejoins."""
+        index, coordinator = self._random.randrange(len(leader.replicas)), self._coordinator
+        record = coordinator.partitions[index]
+        if record.leader != leader.broker_id or len(record.isr) < REPLICATION_FACTOR:
+            return None
+        followers = [self._world.brokers[broker_id] for broker_id in record.isr if broker_id != record.leader]
+        follower, other = self._random.sample(followers, 2)
+        undo = ExitStack()
+
+        async def run() -> None:
+            undo.callback(self._network.slow([(follower.broker_id, leader.broker_id)], 10_000))
+            follower.kill()
+            follower.start()
+            await _until(lambda: coordinator.state.incarnation_of((follower.broker_id, 0)) == str(follower))
+            await asyncio.sleep(0.005)
+            await script(undo, index, follower, other)
+
+        def heal() -> None:
+            task.cancel()
+            undo.close()
+
+        task = self._world.loop.spawn(run())
+        return Injected(f"race with a proposal of {leader}", heal, lambda: "completed" if task.done() else "")
+
+    def late_proposal(self, victim: Broker) -> Injected | None:
+        """Delays the proposal until the follower has lost power and registered again."""
+
+        async def script(undo: ExitStack, index: int, follower: Broker, other: Broker) -> None:
+            undo.callback(self._network.slow([(victim.broker_id, COORDINATOR)], 300_000))
+            await asyncio.sleep(0.15)
+            if follower.alive and self._try_power_loss(follower):
+                follower.start()
+
+        return self._during_proposal(victim, script)
+
+    def unconfirmed_proposal(self, victim: Broker) -> Injected | None:
+        """Hides the commit of the proposal from the leader, and changes the ISR again so that its retry is rejected."""
+        coordinator, process = self._coordinator, victim.process
+
+        async def script(undo: ExitStack, index: int, follower: Broker, other: Broker) -> None:
+            process.delayed_metadata = process.delayed_metadata or []
+            undo.callback(process.release_metadata)
+            coordinator.response_loss = 1.0
+            undo.callback(setattr, coordinator, "response_loss", 0.0)
+            await _until(lambda: follower.broker_id in coordinator.partitions[index].isr)
+            other.kill()
+            undo.callback(other.start)
+            await _until(lambda: other.broker_id not in coordinator.partitions[index].isr)
+            coordinator.response_loss = 0.0
+
+        return self._during_proposal(victim, script)

@@ -17,7 +17,8 @@ from rayqueue.coordination.metadata import NO_LEADER, ClusterState, PartitionRec
 from rayqueue.protocol.ipc import LogBatch
 from rayqueue.protocol.replica import Divergence, ReplicatePart
 from rayqueue.replication.isr import FollowerState, IsrTracker
-from rayqueue.replication.partition import Partition, _end_of_epoch
+from rayqueue.replication.partition import Partition
+from rayqueue.replication.replica_fetcher import ReplicaFetcher
 from rayqueue.replication.replica_manager import ReplicaManager
 from rayqueue.storage.log import Log
 from tests.simulation.framework import Mutants
@@ -25,7 +26,8 @@ from tests.simulation.partitions.broker import ReplicaProcess
 
 _start_following = Partition._start_following
 _append_as_follower = Partition.append_as_follower
-_update = Partition.update
+_find_divergence = Partition._find_divergence
+_check_isr_member = partitions._check_isr_member
 _reject = IsrTracker.reject
 _update_isr = IsrTracker.update
 
@@ -69,16 +71,30 @@ def truncate_to_high_watermark(self: Partition) -> None:
         _start_following(self)
 
 
-def keep_following_old_leader(self: Partition, assignment: Any) -> None:
-    """The follower adopts the new epoch, but keeps its subscription to the previous leader for as long as it works."""
-    if self._logs_match and assignment.record.leader not in (NO_LEADER, self._context.broker_id):
-        self.leader_epoch = assignment.record.leader_epoch
-    _update(self, assignment)
+class _EndedSubscription:
+    """Passes the batches of a previous leader to a partition that follows a new one."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._partition = partition
+
+    def append_as_follower(self, part: ReplicatePart, batches: list[LogBatch]) -> None:
+        if self._partition._logs_match and batches:
+            self._partition.append_as_follower(replace(part, high_watermark=0), batches)
+
+    def fetch_failed(self, reason: Any) -> None:
+        pass
+
+    truncate_to_leader = fetch_failed
 
 
-def truncate_at_leaders_offset(self: Partition, log: Log, divergence: Divergence) -> int:
-    """The follower uses the end of an epoch that it does not have, which can be inside one of its batches."""
-    return min(divergence.offset, _end_of_epoch(log, divergence.epoch)[1])
+def accept_batches_of_old_leader(self: ReplicaFetcher, subscription: int) -> None:
+    self._partitions[subscription] = _EndedSubscription(self._partitions[subscription])
+
+
+def compare_only_offsets(self: Partition, log: Log, offset: int, last_epoch: int) -> Divergence | None:
+    """The leader does not notice that it lacks the follower's last epoch (KIP-279)."""
+    divergence = _find_divergence(self, log, offset, last_epoch)
+    return None if divergence and divergence.epoch >= 0 and divergence.offset >= offset else divergence
 
 
 def ignore_tombstone_horizon(self: Partition, part: ReplicatePart, batches: list[LogBatch]) -> None:
@@ -122,7 +138,7 @@ def ignore_restart(state: ClusterState, partition: PartitionRecord, broker_id: i
 
 
 def accept_any_isr_member(state: ClusterState, partition: PartitionRecord, broker_id: int, incarnation: str) -> None:
-    pass
+    _check_isr_member(state, partition, broker_id, state.incarnation_of((broker_id, 0)))
 
 
 def stay_eligible_forever(state: ClusterState, partition: PartitionRecord, isr: list[int]) -> list[int]:
@@ -147,8 +163,8 @@ MUTANTS: Mutants = {
     "rejected member forgotten": (IsrTracker, "reject", forget_rejected_member),
     "ack of a stale incarnation": (IsrTracker, "update", keep_acks_across_restart),
     "truncation by high watermark": (Partition, "_start_following", truncate_to_high_watermark),
-    "no epoch check on a follower": (Partition, "update", keep_following_old_leader),
-    "truncation inside a batch": (Partition, "_divergence_point", truncate_at_leaders_offset),
+    "no epoch check on a follower": (ReplicaFetcher, "unsubscribe", accept_batches_of_old_leader),
+    "divergence in a missing epoch": (Partition, "_find_divergence", compare_only_offsets),
     "tombstone horizon ignored": (Partition, "append_as_follower", ignore_tombstone_horizon),
     "skipped fsync": (Partition, "_update_durable_offset", skip_fsync),
     "old epoch resumed": (ReplicaManager, "_is_registered", resume_old_epoch),

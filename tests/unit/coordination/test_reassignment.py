@@ -83,13 +83,13 @@ def test_fenced_broker_is_listed_while_it_has_replicas() -> None:
     assert listed_brokers() == [0, 1, 2, 3, 4]
 
 
-def test_remaining_leader_keeps_its_epoch() -> None:
+def test_remaining_leader_gets_a_new_epoch_when_a_replica_is_removed() -> None:
     cluster = Cluster(3, brokers=BROKERS)
     cluster.reassign([4, 0, 3])
     before = cluster.partition.leader_epoch
     cluster.alter_isr([0, 1, 2, 3, 4])
     assert cluster.assignment == ([4, 0, 3], [], [0, 3, 4])
-    assert (cluster.partition.leader, cluster.partition.leader_epoch) == (0, before)
+    assert (cluster.partition.leader, cluster.partition.leader_epoch) == (0, before + 1)
 
 
 def test_derived_min_isr_rises_only_on_completion() -> None:
@@ -133,7 +133,7 @@ def test_cancellation_restores_original_assignment() -> None:
     assert cluster.reassign(None) == OK
     after = cluster.partition
     assert (after.replicas, after.slot, after.isr) == (before.replicas, before.slot, before.isr)
-    assert (after.leader, after.leader_epoch, after.target, after.adding) == (0, before.leader_epoch, [], [])
+    assert (after.leader, after.leader_epoch, after.target, after.adding) == (0, before.leader_epoch + 1, [], [])
     assert cluster.reassign(None) == NoReassignmentInProgress.code
 
 

@@ -143,6 +143,31 @@ def test_batch_that_a_killed_process_wrote_partly_is_removed(directory: Path, mi
     assert read_all(log) == expected(0, 3) | expected(3, 5, 40)
 
 
+def test_append_after_recovery_does_not_follow_the_end_of_stream_marker(directory: Path) -> None:
+    log = open_log(directory)
+    fill(log, 3)
+    log.abort()
+    (path,) = segment_files(directory)
+    os.truncate(path, path.stat().st_size - BATCH_BYTES)  # The index still has the entry of the lost batch.
+    log = open_log(directory, unclean=True)
+    fill(log, 2)
+    log.close()
+    assert read_all(open_log(directory)) == expected(0, 4)
+
+
+def test_name_of_a_new_log_is_durable_before_its_records_count_as_flushed(directory: Path) -> None:
+    flushed_offsets = []
+
+    class Files(FastFiles):
+        def sync_directory(self, path: str) -> None:
+            if path == str(directory.parent):
+                flushed_offsets.append(log.flushed_offset)
+
+    log = open_log(directory, Files())
+    fill(log, 1)
+    assert log.flush() == 1 and flushed_offsets[0] == 0
+
+
 def test_corrupt_length_is_not_mistaken_for_a_torn_tail(broker: Path, directory: Path) -> None:
     log = open_log(directory)
     fill(log, 1)

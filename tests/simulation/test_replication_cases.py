@@ -1,0 +1,416 @@
+"""Scripted cases on the simulated cluster, for situations that random faults reach only rarely.
+
+The checker verifies its invariants throughout, and `converge` compares the files of all replicas at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from random import Random
+
+import pytest
+
+from rayqueue.errors import FencedLeaderEpoch, NotEnoughReplicasAfterAppend, RayQueueError, UnknownLeaderEpoch
+from rayqueue.protocol import replica as rpc
+from rayqueue.protocol.batch_header import NO_PRODUCER
+from rayqueue.protocol.controller import (
+    DeleteTopicsRequest,
+    ElectLeadersRequest,
+    Reassignment,
+    ReassignPartitionsRequest,
+)
+from rayqueue.storage.log import QUARANTINE_SUFFIX
+from tests.simulation.framework import between
+from tests.simulation.partitions.broker import DIRECTORY, MEMBER_TOKEN, TOPIC, Broker, log_directory
+from tests.simulation.partitions.checker import KeyValue
+from tests.simulation.partitions.clients import Batch
+from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
+from tests.simulation.partitions.file_system import File
+from tests.simulation.partitions.transport import SimulatedConnector
+from tests.simulation.partitions.world import World
+
+LOG = log_directory(0)
+COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.ms": 100}
+
+
+class Cluster(World):
+    """A world with one partition, and methods that run until their step is complete."""
+
+    def __init__(self, settings: dict[str, object], brokers: int, seed: int) -> None:
+        super().__init__(Random(seed), settings, 1, brokers)
+        self.producer = self.new_producer(0, producer_id=7)
+        self.unreplicated_producer = self.new_producer(0, NO_PRODUCER)
+        self._values = 0
+
+    @property
+    def record(self):
+        return self.coordinator.partitions[0]
+
+    @property
+    def roles(self) -> list[Broker]:
+        """The leader, followed by the other replicas."""
+        return [self.brokers[one] for one in sorted(self.record.replicas, key=lambda one: one != self.record.leader)]
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        assert self.run_until(condition), self.record
+
+    def wait_for_leader(self, broker: Broker) -> None:
+        self.wait(lambda: self.record.leader == broker.broker_id and self._is_led_by(broker))
+
+    def _is_led_by(self, broker: Broker) -> bool:
+        return bool(broker.leaderships) and broker.process.partitions[0].leader_epoch == self.record.leader_epoch
+
+    def records(self, count: int) -> list[KeyValue]:
+        self._values += count
+        return [(b"key", b"%d" % value) for value in range(self._values - count, self._values)]
+
+    def send(self, batch: Batch) -> int | RayQueueError:
+        """Sends a batch once with `acks=all`, on a new connection."""
+        self.producer.disconnect()
+        return self.complete(self.producer.send([batch]))[0]
+
+    def produce(self, records: list[KeyValue]) -> Batch:
+        """Sends a batch until it is acknowledged."""
+        batch = self.producer.build(records)
+        for _ in range(50):
+            if isinstance(self.send(batch), int):
+                return batch
+            self.run_for(0.1)
+        raise AssertionError(f"The batch was not acknowledged: {self.record}")
+
+    def append_to_leader_only(self, count: int) -> None:
+        """Appends a batch that no follower receives, and kills the leader."""
+        leader, *followers = self.roles
+        producer = self.unreplicated_producer
+        heal = self.network.cut(between([leader.broker_id], [one.broker_id for one in followers]))
+        producer.disconnect()
+        assert isinstance(self.complete(producer.send([producer.build(self.records(count))]))[0], int)
+        leader.kill()
+        self.run_for(1.5)  # The batch must not be retransmitted.
+        heal()
+
+    def delete_records(self, offset: int) -> None:
+        self.checker.histories[0].deletable = offset
+        request = rpc.DeleteRecordsRequest([rpc.DeleteRecordsQuery(TOPIC_ID, 0, offset)])
+        assert self.complete(self.new_client(0).call(rpc.DELETE_RECORDS, request)).results[0].offset == offset
+
+    def reassign(self, replicas: list[int] | None) -> None:
+        self.coordinator.call(ReassignPartitionsRequest([Reassignment(TOPIC_ID, 0, replicas)]))
+
+    def elect(self, broker: Broker) -> None:
+        """Moves the leadership to a member of the ISR."""
+        self.reassign(sorted(self.record.replicas, key=lambda one: one != broker.broker_id))
+        self.coordinator.call(ElectLeadersRequest(None))
+        self.wait_for_leader(broker)
+
+    def corrupt(self, broker: Broker, value: bytes) -> None:
+        """Flips a bit in a record's value."""
+        files = [node for path, node in broker.files.walk(LOG) if isinstance(node, File) and value in node.data]
+        files[0].data[files[0].data.index(value)] ^= 1
+        broker.replicas[0].damaged = True
+
+
+@pytest.fixture(params=range(2), ids="seed{}".format)
+def start(request: pytest.FixtureRequest) -> Iterator[Callable[..., Cluster]]:
+    with ExitStack() as stack:
+
+        def start_cluster(settings: dict[str, object] | None = None, brokers: int = 3) -> Cluster:
+            cluster = stack.enter_context(Cluster(settings or {}, brokers, request.param))
+            cluster.converge()
+            return cluster
+
+        yield start_cluster
+
+
+def log_of(broker: Broker):
+    return broker.process.partitions[0].log
+
+
+def has_quarantine(broker: Broker) -> bool:
+    return broker.files.list_directory(LOG + QUARANTINE_SUFFIX) is not None
+
+
+# Divergence
+
+
+def test_old_leader_truncates_its_uncommitted_batch(start) -> None:
+    cluster = start()
+    old = cluster.roles[0]
+    cluster.produce(cluster.records(2))
+    cluster.append_to_leader_only(5)
+    cluster.produce(cluster.records(1))
+    old.start()
+    cluster.converge()
+    assert log_of(old).end_offset == 3
+
+
+@pytest.mark.parametrize("committed", [0, 2])
+@pytest.mark.parametrize(("first_count", "second_count"), [(3, 2), (2, 3), (2, 2)])
+def test_replicas_with_different_uncommitted_epochs_converge(start, committed, first_count, second_count) -> None:
+    """Each of two leaders has an epoch that the other lacks, so one comparison is not enough (KIP-279)."""
+    cluster = start()
+    first = cluster.roles[0]
+    if committed:
+        cluster.produce(cluster.records(committed))
+    cluster.append_to_leader_only(first_count)
+    second, third = (one for one in cluster.roles if one is not first)
+    cluster.wait_for_leader(second)
+    third.kill()
+    cluster.append_to_leader_only(second_count)
+    first.start()
+    cluster.wait(lambda: first.process.partitions)
+    cluster.coordinator.call(ElectLeadersRequest(None, unclean=True))
+    cluster.wait_for_leader(first)
+    cluster.start_brokers()
+    cluster.converge()
+    assert {log_of(broker).end_offset for broker in cluster.roles} == {committed + first_count}
+
+
+def test_follower_that_deleted_records_follows_a_shorter_log_after_an_unclean_election(start) -> None:
+    cluster = start()
+    leader, follower, stale = cluster.roles
+    cluster.produce(cluster.records(2))
+    stale.kill()
+    cluster.produce(cluster.records(5))
+    cluster.delete_records(6)
+    leader.kill()
+    follower.kill()
+    stale.start()
+    cluster.run_for(1.0)
+    cluster.coordinator.call(ElectLeadersRequest(None, unclean=True))
+    cluster.wait_for_leader(stale)
+    cluster.start_brokers()
+    cluster.converge()
+    assert {(log_of(one).start_offset, log_of(one).end_offset) for one in cluster.roles} == {(0, 2)}
+
+
+def test_truncation_waits_until_a_full_disk_has_room(start) -> None:
+    cluster = start({"flush.messages": 1})
+    old = cluster.roles[0]
+    cluster.append_to_leader_only(5)
+    cluster.produce(cluster.records(1))
+    old.files.full = True
+    old.start()
+    cluster.run_for(3.0)
+    assert old.files.errors and old.broker_id not in cluster.record.isr
+    old.files.full = False
+    cluster.converge()
+    assert not cluster.checker.counts["quarantines"]
+
+
+# Deleted records and producer states
+
+
+@pytest.mark.parametrize("offset", [4, 5, 8])
+def test_new_replica_of_a_log_with_deleted_records_recognizes_duplicates(start, offset: int) -> None:
+    """The log starts at a batch, inside a batch, or is empty."""
+    cluster = start()
+    replaced = cluster.roles[1]
+    batches = [cluster.produce(cluster.records(4)) for _ in range(2)]
+    cluster.delete_records(offset)
+    replaced.lose_disk()
+    replaced.start()
+    cluster.converge()
+    cluster.wait(lambda: log_of(replaced).start_offset == offset)
+    replaced.kill()
+    replaced.start()
+    cluster.converge()
+    cluster.elect(replaced)
+    cluster.converge()
+    assert [cluster.send(batch) for batch in batches] == [0, 4]
+    assert log_of(replaced).end_offset == 8
+
+
+def test_retry_of_a_truncated_batch_is_appended_again(start) -> None:
+    cluster = start()
+    old, *followers = cluster.roles
+    cluster.produce(cluster.records(1))
+    batch = cluster.producer.build(cluster.records(2))
+    heal = cluster.network.cut(between([old.broker_id], [COORDINATOR, *(one.broker_id for one in followers)]))
+    assert isinstance(cluster.send(batch), RayQueueError) and log_of(old).end_offset == 3
+    cluster.run_for(2.0)
+    heal()
+    cluster.converge()
+    assert log_of(old).end_offset == 1
+    cluster.elect(old)
+    assert cluster.send(batch) == 1 and log_of(old).end_offset == 3
+
+
+def test_waiting_request_fails_when_the_isr_becomes_too_small(start) -> None:
+    cluster = start()
+    for follower in cluster.roles[1:]:
+        follower.kill()
+    assert isinstance(cluster.send(cluster.producer.build(cluster.records(1))), NotEnoughReplicasAfterAppend)
+
+
+# Compaction
+
+
+def delete_key_and_compact(cluster: Cluster) -> None:
+    """Deletes a key, and waits until the leader has removed the tombstone."""
+    cluster.produce([(b"deleted", None)])
+    cluster.produce(cluster.records(1))
+    cluster.wait(lambda: log_of(cluster.roles[0]).tombstone_horizon)
+
+
+def test_replica_that_missed_a_tombstone_copies_the_log_again(start) -> None:
+    cluster = start(COMPACTED)
+    away = cluster.roles[2]
+    cluster.produce([(b"deleted", b"old")])
+    away.kill()
+    delete_key_and_compact(cluster)
+    away.start()
+    cluster.converge()
+    assert b"deleted" not in cluster.checker.check_content(away.replicas[0], log_of(away))
+
+
+def test_deleted_key_does_not_return_through_a_leader_that_has_not_compacted(start) -> None:
+    """A replica resets its log for one leader, copies the old value from a second, and finishes with the first."""
+    cluster = start(COMPACTED)
+    compacted, uncompacted, away = cluster.roles
+    uncompacted.process.manager._cleaner.clean = lambda *args: False
+    cluster.produce([(b"deleted", b"old")])
+    for _ in range(20):
+        cluster.produce([(b"key", b"%0500d" % cluster.random.getrandbits(1600))])
+    away.kill()
+    delete_key_and_compact(cluster)
+    cluster.network.window_bytes = 1_000
+    cluster.network.slow([(one.broker_id, away.broker_id) for one in (compacted, uncompacted)], 50_000)
+    away.start()
+    cluster.wait(lambda: away.process.partitions and log_of(away) and log_of(away).tombstone_horizon)
+    heal = cluster.network.cut([(compacted.broker_id, away.broker_id)])
+    cluster.elect(uncompacted)
+    cluster.wait(lambda: log_of(away).end_offset)
+    assert log_of(away).end_offset < log_of(compacted).tombstone_horizon
+    cluster.elect(compacted)
+    heal()
+    cluster.converge()
+    assert b"deleted" not in cluster.checker.check_content(away.replicas[0], log_of(away))
+
+
+# Disks
+
+
+def test_flushed_records_survive_if_the_disk_had_no_room_for_the_first_checkpoint(start) -> None:
+    cluster = start({"flush.messages": 1})
+    for broker in cluster.roles:
+        broker.disk_latency_us = None
+    sending = cluster.loop.spawn(cluster.producer.send([cluster.producer.build(cluster.records(1))]))
+    cluster.wait(lambda: all(log_of(broker).end_offset for broker in cluster.roles))
+    for broker in cluster.roles:
+        broker.files.full, broker.disk_latency_us = True, 1_000
+    cluster.wait(sending.done)
+    assert sending.result() == [0]
+    for broker in cluster.roles:
+        broker.files.full = False
+        broker.lose_power(may_lose_acknowledged=False)
+    cluster.start_brokers()
+    cluster.converge()
+    assert {log_of(broker).end_offset for broker in cluster.roles} == {1}
+
+
+def test_leader_with_a_hanging_fsync_resigns(start) -> None:
+    cluster = start({"flush.messages": 1})
+    leader = cluster.roles[0]
+    leader.disk_latency_us = None
+    cluster.produce(cluster.records(1))
+    assert leader.broker_id not in cluster.record.isr
+
+
+def test_follower_makes_the_leader_quarantine_a_corrupt_log(start) -> None:
+    cluster = start()
+    leader, _, lagging = cluster.roles
+    lagging.kill()
+    cluster.produce([(b"key", b"recognizable")])
+    cluster.corrupt(leader, b"recognizable")
+    lagging.start()
+    cluster.wait(lambda: has_quarantine(leader))
+    cluster.converge()
+    assert not leader.replicas[0].damaged
+
+
+def test_only_copy_stays_in_place_when_it_is_corrupt(start) -> None:
+    cluster = start({"min.insync.replicas": 1})
+    leader, *followers = cluster.roles
+    for follower in followers:
+        follower.kill()
+    cluster.produce([(b"key", b"recognizable")])
+    cluster.corrupt(leader, b"recognizable")
+    cluster.start_brokers()
+    cluster.run_for(10.0)
+    assert (cluster.record.leader, cluster.record.suspect) == (leader.broker_id, [leader.broker_id])
+    assert log_of(leader).end_offset == 1 and not has_quarantine(leader)
+
+
+# Reassignment and deletion
+
+
+def test_replica_that_is_removed_and_added_again_does_not_join_with_a_log_that_it_will_delete(start) -> None:
+    cluster = start(brokers=4)
+    cluster.produce(cluster.records(3))
+    original = cluster.record.replicas
+    (spare,) = set(cluster.brokers) - set(original)
+    slow = cluster.roles[2]
+    slow.process.delayed_metadata = []
+    for replicas in ([spare if one == slow.broker_id else one for one in original], original):
+        cluster.reassign(replicas)
+        cluster.run_for(1.0)
+    slow.process.release_metadata()
+    cluster.run_for(0.5)
+    cluster.converge()
+
+
+@pytest.mark.parametrize("reason", ["reassigned", "deleted"])
+def test_stray_log_is_deleted_at_the_start(start, reason: str) -> None:
+    cluster = start(brokers=4)
+    cluster.produce(cluster.records(1))
+    stopped = cluster.roles[2]
+    stopped.kill()
+    if reason == "deleted":
+        cluster.coordinator.call(DeleteTopicsRequest([TOPIC]))
+    else:
+        cluster.reassign(sorted(set(cluster.brokers) - {stopped.broker_id}))
+    cluster.run_for(1.0)
+    assert stopped.files.list_directory(LOG)
+    stopped.start()
+    cluster.run_for(1.0)
+    assert not [path for path, node in stopped.files.walk(DIRECTORY) if isinstance(node, File)]
+
+
+# Stale sessions
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "session_number", "epoch_change", "error"),
+    [
+        ("previous", 100, 0, UnknownLeaderEpoch),
+        (None, 0, 0, UnknownLeaderEpoch),
+        (None, 100, -1, FencedLeaderEpoch),
+        (None, 100, 1, UnknownLeaderEpoch),
+    ],
+)
+def test_stale_subscription_is_rejected_and_its_ack_ignored(
+    start, incarnation: str | None, session_number: int, epoch_change: int, error: type[RayQueueError]
+) -> None:
+    cluster = start()
+    leader, follower, _ = cluster.roles
+    follower.process.loop.pause()
+    producer = cluster.unreplicated_producer
+    assert cluster.complete(producer.send([producer.build(cluster.records(1))])) == [0]
+    responses: list[rpc.ReplicateResponse] = []
+
+    async def subscribe() -> None:
+        connector = SimulatedConnector(cluster.network, "stale", cluster.loop, MEMBER_TOKEN)
+        connection = await connector.connect("host", leader.broker_id, 1.0)
+        identity = rpc.FollowerIdentity(follower.broker_id, incarnation or str(follower), session_number)
+        wanted = rpc.ReplicatePartition(1, TOPIC_ID, 0, cluster.record.leader_epoch + epoch_change, 0, -1)
+        request = rpc.ReplicateRequest([wanted], [], [], 1 << 20, identity)
+        stream = connection.subscribe(rpc.REPLICATE, request, lambda response, _: responses.append(response))
+        ack = rpc.ReplicateRequest([], [], [rpc.ReplicaAck(1, 1, 0, False)], 0)
+        connection.send(rpc.REPLICATE, ack, correlation_id=stream)
+
+    cluster.complete(subscribe())
+    cluster.run_for(0.05)
+    assert [part.error for response in responses for part in response.parts] == [error.code]
+    assert leader.process.partitions[0].high_watermark == 0

@@ -1,0 +1,83 @@
+"""The detection of duplicate and missing batches of idempotent producers."""
+
+from __future__ import annotations
+
+import pytest
+
+from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
+from rayqueue.protocol.batch_header import NO_PRODUCER, BatchHeader
+from rayqueue.replication.producer_state import RETAINED_BATCHES, SEQUENCE_MODULUS, ProducerStateManager
+
+PRODUCER = 7
+
+
+def header(offset: int, sequence: int, epoch: int = 0, producer: int = PRODUCER) -> BatchHeader:
+    """Returns the header of a batch with two records."""
+    return BatchHeader(offset, offset + 1, 2, 0, producer, epoch, sequence, 0, 0, 0, 0)
+
+
+def with_batches(count: int) -> ProducerStateManager:
+    """Returns the state after `count` written batches, whose sequence numbers equal their offsets."""
+    states = ProducerStateManager()
+    for offset in range(0, 2 * count, 2):
+        states.append(header(offset, offset), 1000, offset + 2)
+    return states
+
+
+def test_unknown_producer_may_start_at_any_sequence() -> None:
+    assert with_batches(1).check(PRODUCER + 1, 3, 99, 2) is None
+
+
+def test_recent_batches_are_duplicates_and_the_next_one_is_new() -> None:
+    states = with_batches(RETAINED_BATCHES + 1)
+    assert [states.check(PRODUCER, 0, sequence, 2).base_offset for sequence in range(2, 12, 2)] == [2, 4, 6, 8, 10]
+    assert states.check(PRODUCER, 0, 12, 2) is None
+
+
+@pytest.mark.parametrize(("epoch", "sequence", "count"), [(0, 0, 2), (0, 14, 2), (0, 10, 1), (1, 12, 2)])
+def test_other_sequences_are_out_of_order(epoch: int, sequence: int, count: int) -> None:
+    with pytest.raises(OutOfOrderSequence):
+        with_batches(RETAINED_BATCHES + 1).check(PRODUCER, epoch, sequence, count)
+
+
+def test_new_epoch_fences_the_old_one_except_for_duplicates() -> None:
+    states = with_batches(1)
+    assert states.check(PRODUCER, 1, 0, 2) is None
+    states.append(header(2, 0, epoch=1), 1000, 4)
+    assert states.check(PRODUCER, 0, 0, 2).base_offset == 0
+    with pytest.raises(ProducerFenced):
+        states.check(PRODUCER, 0, 2, 2)
+
+
+def test_sequence_wraps_around() -> None:
+    states = ProducerStateManager()
+    states.append(header(0, SEQUENCE_MODULUS - 1), 1000, 2)
+    assert states.position(PRODUCER) == (1, 2)
+
+
+def test_undoing_a_failed_write_restores_all_retained_batches() -> None:
+    states = with_batches(RETAINED_BATCHES)
+    for number in range(8):
+        states.append(header(10 + 2 * number, 2 * number, epoch=1), 1000, written_offset=10)
+    states.truncate(10)
+    assert states.snapshot() == with_batches(RETAINED_BATCHES).snapshot()
+
+
+def test_snapshot_has_only_the_batches_below_its_offset() -> None:
+    states = with_batches(3)
+    positions = [ProducerStateManager(states.snapshot(offset)).position(PRODUCER) for offset in (None, 5, 1)]
+    assert positions == [(6, 6), (4, 4), (0, 0)]
+    assert states.position(PRODUCER) == (6, 6)
+
+
+def test_invalid_snapshot_is_rejected() -> None:
+    with pytest.raises(CorruptRecord):
+        ProducerStateManager(b"\x01")
+
+
+def test_only_idle_producers_expire() -> None:
+    states = with_batches(1)
+    states.append(header(2, 0, producer=PRODUCER + 1), 2000, 4)
+    states.append(header(4, -1, producer=NO_PRODUCER), 2000, 6)
+    states.expire(2000)
+    assert list(states.entries) == [PRODUCER + 1]
