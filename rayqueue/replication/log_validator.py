@@ -25,11 +25,9 @@ from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RecordT
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
 from rayqueue.protocol.batches import int64_values
-from rayqueue.protocol.ipc import LogBatch, decompressed_size
+from rayqueue.protocol.ipc import LogBatch
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS
-
-__all__ = ["LogValidator", "ValidatedBatch", "decompressed_size", "parse_log_batches"]
 
 _OFFSET_TYPES: dict[int, np.dtype[Any]] = {
     pa.binary().id: np.dtype(np.int32),
@@ -42,7 +40,6 @@ _MAX_VALUES_WITHOUT_BYTES = 1 << 16
 
 # The buffers of the default schema whose content cannot make a batch invalid: keys, values, header values, timestamps.
 _OPAQUE_BUFFERS = (2, 5, 14, 16)
-_DEFAULT_BUFFER_COUNT = 17
 _SHAPE_MAX_ROWS = 16
 _SHAPE_MAX_BYTES = 1024
 _MAX_SHAPES = 2048
@@ -102,6 +99,7 @@ class LogValidator:
     def __init__(self, schema: pa.Schema, key_column: str, max_batch_bytes: int) -> None:
         self._schema = schema
         self._max_batch_bytes = max_batch_bytes
+        self._layout = _count_nodes_and_buffers(schema.types)
         self._key = schema.get_field_index(key_column)
         self._required = [index for index, field in enumerate(schema) if not field.nullable]
         self._uses_shapes = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
@@ -144,6 +142,7 @@ class LogValidator:
             low, high = min(timestamps), max(timestamps)
         else:
             message = ipc.split_message(pa.py_buffer(view))
+            self._check_layout(message)
             size = self._check_sizes(message)
             template, rows, codec = ipc.metadata_template(message), message.length, message.codec
             records = self._decode(template, message.body)
@@ -176,6 +175,19 @@ class LogValidator:
                 f"(cleanup.policy={config.cleanup_policy}). Give every record a key."
             )
         return ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size)
+
+    def _check_layout(self, message: ipc.IpcMessage) -> None:
+        """Requires exactly the field nodes and buffers of the schema.
+
+        Arrow ignores additional ones, but compaction would mistake them for the offset column that it appends. The
+        check also makes the size of the stored metadata depend only on the schema, whose size is limited.
+        """
+        layout = len(message.nodes) // 16, len(message.buffers) // 16
+        if layout != self._layout:
+            raise SchemaMismatch(
+                f"The batch has {layout[0]} field nodes and {layout[1]} buffers, but the topic's schema requires "
+                f"{self._layout[0]} and {self._layout[1]}. Its columns are {', '.join(self._schema.names)}."
+            )
 
     def _check_sizes(self, message: ipc.IpcMessage) -> int:
         """Bounds the memory that decoding can take, and returns the size of the decompressed body."""
@@ -217,6 +229,20 @@ class LogValidator:
         return records
 
 
+def _count_nodes_and_buffers(types: list[pa.DataType]) -> tuple[int, int]:
+    """Returns the number of field nodes and of buffers in an IPC message with columns of these types.
+
+    The numbers are fixed, because a log schema has no dictionaries and no view types.
+    """
+    nodes, buffers, remaining = 0, 0, list(types)
+    while remaining:
+        kind = remaining.pop()
+        nodes += 1
+        buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
+        remaining += [kind.field(index).type for index in range(kind.num_fields)]
+    return nodes, buffers
+
+
 class _MessageFile:
     """A file through which Arrow reads metadata and a body as one message, without a copy of the body."""
 
@@ -235,8 +261,6 @@ class _MessageFile:
 
 def _remember_shape(message: ipc.IpcMessage, template: tuple[bytes, bytes], null_keys: int) -> None:
     buffers = list(struct.iter_unpack("<qq", message.buffers))
-    if len(buffers) != _DEFAULT_BUFFER_COUNT:
-        return
     slices = [slice(at, at + size) for i, (at, size) in enumerate(buffers) if size and i not in _OPAQUE_BUFFERS]
     slice_structure = itemgetter(*slices)  # A valid batch has at least three offsets buffers.
     structure = b"".join(slice_structure(memoryview(message.body)))

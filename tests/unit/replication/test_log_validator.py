@@ -24,14 +24,16 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, BatchHeader, pack_entry
-from rayqueue.protocol.batches import encode_batch, unpack_entries
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
+from rayqueue.protocol.batches import decode, encode_batch, unpack_entries
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, typed_log_schema
 from rayqueue.protocol.small_batches import write_message
 from rayqueue.replication import log_validator
-from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, decompressed_size, parse_log_batches
-from tests.unit.storage.harness import batch, with_version
+from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
+from rayqueue.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.storage.log import Log, marker_path
+from tests.unit.storage.harness import FastFiles, batch, log_directory, scratch, with_version
 
 NOW = 1_700_000_000_000
 HOUR = 3_600_000
@@ -82,7 +84,7 @@ def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, byte
     count = request.record_count
     header = BatchHeader(0, count - 1, count, 0, -1, -1, -1, NOW, NOW, request.attributes, 0)
     stored = validated.to_log_batch(header)
-    assert decompressed_size(stored) == validated.decompressed_size
+    assert ipc.decompressed_size(stored) == validated.decompressed_size
     data = b"".join((stored.metadata, stored.body))
     return pack_entry(header, 0, len(data), len(stored.metadata)), data
 
@@ -214,7 +216,55 @@ def test_compression_hidden_in_custom_metadata_is_rejected(codec: str) -> None:
         LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 112), data, CONFIG, NOW)
 
 
+def resize_vectors(data: bytes, rng: random.Random) -> bytes:
+    """Returns the message with more or fewer field nodes and buffers."""
+    message = ipc.split_message(pa.py_buffer(data))
+
+    def resize(vector: bytes, element: bytes) -> bytes:
+        change = rng.choice([-1, 0, 0, 1, 2])
+        return vector[:-16] if change < 0 else vector + element * change
+
+    nodes, buffers = resize(message.nodes, struct.pack("<qq", message.length, 0)), resize(message.buffers, bytes(16))
+    template = ipc.metadata_template(msgspec.structs.replace(message, nodes=nodes, buffers=buffers))
+    return (b"0" * ipc.VALUE_DIGITS).join(template) + message.body.to_pybytes()
+
+
+def recover_and_compact(stored: tuple[bytes, bytes], schema: pa.Schema) -> None:
+    """Checks that a batch survives recovery, and that its last record is readable after compaction."""
+    (first,) = parse_log_batches(*stored)
+    count, key = first.header.record_count, schema.names[0]
+    config = TopicConfig.parse({"cleanup.policy": "compact", "segment.ms": 1000, "min.cleanable.dirty.ratio": 0.0})
+    with scratch() as broker:
+        directory = str(log_directory(broker))
+        log = Log.open(FastFiles(), directory, schema, config, marker_path(directory), False)
+        message = ipc.split_message(pa.py_buffer(stored[1]))
+        for number in range(3):  # The last copy closes the segment of the others.
+            header = msgspec.structs.replace(first.header, base_offset=number * count)
+            header.last_offset = header.base_offset + count - 1
+            log.append([ipc.to_log_batch(message, header)], NOW + number // 2 * HOUR)
+        log.close()
+        for index in log_directory(broker).glob("*.index"):
+            index.unlink()
+        log = Log.open(FastFiles(), directory, schema, config, marker_path(directory), True)
+        assert log.end_offset == 3 * count
+        log.high_watermark = log.end_offset
+        LogCleaner(1 << 16, None, (1, 2)).clean(log, KeyColumns(key, ()), NOW + HOUR, log.end_offset, ())
+        assert log.compacted_offset == 2 * count
+        offset, offsets = 0, []
+        while (found := log.read(offset, 1, log.end_offset)) is not None:
+            entries = unpack_entries(found.entries)
+            (rows,) = decode(pa.py_buffer(found.data), entries, schema)
+            rows.validate(full=True)
+            is_sparse = entries["attributes"][0] & SPARSE_BATCH
+            offsets += rows["offset"].to_pylist() if is_sparse else range(offset, found.next_offset)
+            offset = found.next_offset
+        log.close()
+    assert offsets == sorted(set(offsets) & set(range(3 * count)))
+
+
 def mutate(data: bytes, rng: random.Random) -> bytes:
+    if rng.random() < 0.1:
+        return resize_vectors(data, rng)
     result = bytearray(data)
     for _ in range(rng.choice([1, 1, 1, 2, 4])):
         at = rng.randrange(len(result))
@@ -244,7 +294,7 @@ SEEDS = {
 
 
 @pytest.mark.parametrize("name", SEEDS)
-def test_every_accepted_mutation_can_be_consumed(name: str, soak: int) -> None:
+def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shape cache never changes the result."""
     schema, count, codec, original = SEEDS[name]
     validator, rng, outcomes = LogValidator(schema, schema.names[0], MAX_BYTES), random.Random(name), Counter()
@@ -266,6 +316,8 @@ def test_every_accepted_mutation_can_be_consumed(name: str, soak: int) -> None:
         outcomes[isinstance(uncached, tuple)] += 1
         if isinstance(uncached, tuple):
             consume(*uncached, schema)
+            if rng.random() < 0.1 or len(data) != len(original):
+                recover_and_compact(uncached, schema)
     assert min(outcomes[True], outcomes[False]) > 30
 
 
