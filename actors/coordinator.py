@@ -67,7 +67,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Api
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema, serialize_schema, typed_log_schema
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema, parse_typed_schema, serialize_schema
 from rayqueue.raft import messages as raft
 from rayqueue.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.raft.storage import RaftStorage
@@ -604,7 +604,7 @@ class ArrowSchemas:
         Raises:
             SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
         """
-        return serialize_schema(typed_log_schema(deserialize_schema(user_schema)) if user_schema else DEFAULT_SCHEMA)
+        return serialize_schema(parse_typed_schema(user_schema) if user_schema else DEFAULT_SCHEMA)
 
     def columns(self, log_schema: bytes) -> dict[str, bool]:
         """Returns the names of all columns except `timestamp`, and whether each can be the key."""

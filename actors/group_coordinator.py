@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 5.0
 RELOAD_BACKOFF_S = 0.02
 RELOAD_BACKOFF_MAX_S = 1.0
+# A shard is reported as a problem after this many consecutive failed loads, which take at least three seconds.
+LOAD_FAILURES_TO_REPORT = 8
 # Requests wait this long for a shard that is loading. That is usually faster than a retry by the client.
 LOAD_WAIT_S = 1.0
 MAX_BATCH_BYTES = 256 * 1024
@@ -230,7 +232,8 @@ class Shard:
         push: Sends an unsolicited response to a member.
 
     Attributes:
-        problem: An error that prevents loading and needs an operator, or None. Any thread may read it.
+        problem: An error that needs an operator or that has repeatedly prevented loading, or None.
+            Any thread may read it.
     """
 
     def __init__(self, actor: BrokerActor, config: GroupCoordinatorConfig, push: Callable[[groups.Push], None]) -> None:
@@ -344,7 +347,7 @@ class Shard:
         # The leader is checked as well, because connecting can lose a cancellation before Python 3.12.
         while self._leader is leader:
             try:
-                await self._serve(leader)
+                await self._serve(leader, is_retry=failures > 0)
             except RayQueueError as error:
                 if self._leader is not leader:
                     return
@@ -352,10 +355,11 @@ class Shard:
                 failures = 0 if was_loaded else failures + 1
                 message = f"Failed to {'append to' if was_loaded else 'load'} {name}: {error}"
                 needs_operator = isinstance(error, UnsupportedVersion | CorruptRecord)
-                if message != previous_message:
-                    log.log(logging.ERROR if needs_operator else logging.INFO, "%s", message)
+                is_problem = needs_operator or failures >= LOAD_FAILURES_TO_REPORT
+                if message != previous_message or (is_problem and self.problem is None):
+                    log.log(logging.ERROR if is_problem else logging.INFO, "%s", message)
                 previous_message = message
-                self.problem = type(error)(message) if needs_operator else None
+                self.problem = type(error)(message) if is_problem else None
                 if isinstance(error, UnsupportedVersion):
                     self._unload(self.problem)
                     self._release_waiting()
@@ -363,7 +367,7 @@ class Shard:
                 self._unload(NotGroupCoordinator(message))
                 await asyncio.sleep(doubled(RELOAD_BACKOFF_S, failures, RELOAD_BACKOFF_MAX_S))
 
-    async def _serve(self, leader: ShardLeader) -> None:
+    async def _serve(self, leader: ShardLeader, is_retry: bool) -> None:
         """Loads the shard, and then commits its appends until one fails."""
         connection = await self._actor.connector.connect(
             leader.host, leader.port, CONNECT_TIMEOUT_S, broker_id=leader.broker_id, incarnation=leader.incarnation
@@ -372,7 +376,7 @@ class Shard:
             if self._leader is not leader:
                 return
             shard_log = ShardLog(connection, leader, self._max_batch_bytes)
-            await self._load(shard_log, leader)
+            await self._load(shard_log, leader, is_retry)
             self._log, self.problem = shard_log, None
             self.step(groups.Loaded())
             self._release_waiting()
@@ -381,13 +385,14 @@ class Shard:
         finally:
             connection.close()
 
-    async def _load(self, shard_log: ShardLog, leader: ShardLeader) -> None:
+    async def _load(self, shard_log: ShardLog, leader: ShardLeader, is_retry: bool) -> None:
         """Replays the log and fences the previous owners. Nothing is appended to a log that cannot be replayed."""
         self.step(groups.Elected(leader.leader_epoch))
         async for records in shard_log.read():
             self.step(groups.Replay(records))
         state = self._machine.state
-        generation = state.owner.generation + 1 if state.owner else 1
+        previous = state.owner.generation if state.owner else 0
+        generation = (await shard_log.last_generation(previous) if is_retry else previous) + 1
         owner = ShardOwner(generation, leader.broker_id, uuid.uuid4().hex, leader.leader_epoch)
         async for records in shard_log.read(await shard_log.fence(owner)):
             self.step(groups.Replay(records))

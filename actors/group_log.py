@@ -11,6 +11,10 @@ them:
 Two owners that read the same record choose the same generation. The leader then treats the second owner's record as a
 duplicate, and acknowledges it at the offset of the first. An owner must therefore read the log up to that offset and
 check that the record is its own.
+
+The leader can remember a generation whose record is no longer in the log, for example after `rayqueue log salvage`. It
+would reject that generation forever. After a failed load, the owner therefore also skips the generations that the
+leader's producer state contains.
 """
 
 from __future__ import annotations
@@ -178,6 +182,23 @@ class ShardLog:
             log.info("Verified offset %d of shard %d: %s", offset, self._leader.partition, error)
 
     # Appending
+
+    async def last_generation(self, at_least: int) -> int:
+        """Returns the highest generation in the leader's producer state, or `at_least` if that is higher.
+
+        Raises:
+            RayQueueError: The leader has changed or is unreachable, or the last batch is not committed yet.
+        """
+        index = at_least // GENERATIONS_PER_PRODUCER_ID
+        while True:
+            query = rpc.ProducerQuery(self._leader.topic_id, self._leader.partition, rpc.GROUP_PRODUCER_BASE + index)
+            request = rpc.DescribeProducersRequest([query])
+            (result,) = (await self._connection.call(rpc.DESCRIBE_PRODUCERS, request, TIMEOUT_S)).results
+            if result.error:
+                raise from_code(result.error, result.message)
+            if result.producer_epoch < GENERATIONS_PER_PRODUCER_ID:
+                return max(at_least, index * GENERATIONS_PER_PRODUCER_ID + result.producer_epoch)
+            index += 1  # This producer id has been closed.
 
     async def fence(self, owner: ShardOwner) -> int:
         """Appends the record of a new owner, and returns the offset after it once it is committed.

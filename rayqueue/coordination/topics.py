@@ -40,6 +40,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.protocol.controller import (
+    MAX_SCHEMA_BYTES,
     AlterConfigRequest,
     CreateGroupsTopic,
     CreatePartitionsRequest,
@@ -62,6 +63,18 @@ GROUPS_TOPIC_SETTINGS = {
     "message.timestamp.type": "CreateTime",
     "unclean.leader.election.enable": "false",
 }
+# The settings of an internal topic that an operator may change. The others could delete offsets or reject commits.
+INTERNAL_TOPIC_ALTERABLE_SETTINGS = (
+    "flush.messages",
+    "flush.ms",
+    "max.compaction.lag.ms",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+    "min.insync.replicas",
+    "segment.bytes",
+    "segment.ms",
+    "unclean.leader.election.enable",
+)
 # The largest record in the offsets topic is a member's assignment, which takes about ten bytes per partition.
 GROUPS_RECORD_BYTES_MAX = 8 * 1024 * 1024
 
@@ -147,6 +160,7 @@ class TopicCreator:
         self._names = set(state.topics)
         self._ids = set(state.topics_by_id)
         self._partition_count = state.partition_count
+        self._schema_bytes = 0
 
     def add(self, spec: TopicSpec) -> None:
         """Creates a user's topic. A known topic id identifies a retry, which succeeds without a change."""
@@ -180,6 +194,12 @@ class TopicCreator:
         overrides = normalize_overrides(spec.configs, config.socket_request_max_bytes)
         configs = {**config.topic_defaults, **overrides}
         check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
+        if self._schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
+            raise SchemaMismatch(
+                f"The schema of topic {spec.name!r} has {len(spec.schema)} bytes, but the schemas of one request can "
+                f"have {MAX_SCHEMA_BYTES} in total. Use fewer fields, shorter names or less field metadata."
+            )
+        self._schema_bytes += len(spec.schema)
         schema, typed = schemas.log_schema(spec.schema), bool(spec.schema)
         _check_keys(schemas.columns(schema), typed, spec.key_column, configs)
 
@@ -262,6 +282,12 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
         changes = {topic_setting_name(key): value for key, value in request.configs.items()}
         if len(changes) < len(request.configs):
             raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
+        protected = sorted(changes.keys() - INTERNAL_TOPIC_ALTERABLE_SETTINGS)
+        if topic.name in INTERNAL_TOPICS and protected:
+            raise InvalidTopic(
+                f"Cannot change {', '.join(protected)} of the internal topic {topic.name!r}. The settings that can be "
+                f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
+            )
         merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
         overrides = normalize_overrides(merged, context.config.socket_request_max_bytes)
         configs = {**context.config.topic_defaults, **overrides}

@@ -132,6 +132,9 @@ class ChangeResponse(msgspec.Struct, array_like=True):
 
 # --- Topics ---
 
+# The limit for all schemas of one request together. It also keeps the metadata of a stored batch below 1 MiB.
+MAX_SCHEMA_BYTES = 256 * 1024
+
 
 class TopicSpec(msgspec.Struct, array_like=True):
     """A topic to create.

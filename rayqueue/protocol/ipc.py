@@ -37,7 +37,7 @@ import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, UnsupportedVersion
+from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
 from rayqueue.protocol.batch_header import COMPRESSION_MASK, BatchHeader
 
 Bytes: TypeAlias = "bytes | memoryview | pa.Buffer"
@@ -47,6 +47,7 @@ CONTINUATION = 0xFFFFFFFF
 PREFIX = struct.Struct("<Ii")
 PREFIX_SIZE = PREFIX.size
 END_OF_STREAM = PREFIX.pack(CONTINUATION, 0)
+SCHEMA = 1  # MessageHeader.Schema
 RECORD_BATCH = 3  # MessageHeader.RecordBatch
 METADATA_V5 = 4  # MetadataVersion.V5
 
@@ -86,9 +87,12 @@ _UINT16 = struct.Struct("<H")
 _INT32 = struct.Struct("<i")
 _UINT32 = struct.Struct("<I")
 _INT64 = struct.Struct("<q")
-_FIELDS_READ = 4  # The parser needs only the first four fields of any table.
-_VTABLES = [struct.Struct(f"<{count}H") for count in range(_FIELDS_READ + 1)]
+_VTABLES = [struct.Struct(f"<{count}H") for count in range(8)]  # The longest table that is read has seven fields.
 _MAX_DECOMPRESSED_SIZE = 1 << 31
+_TIMESTAMP = 10  # Type.Timestamp
+# The least that a table and its references take in a schema message.
+_MIN_FIELD_BYTES = 24
+_MIN_KEY_VALUE_BYTES = 16
 
 
 class IpcMessage(msgspec.Struct, frozen=True, gc=False):
@@ -199,14 +203,14 @@ def split_message(message: pa.Buffer) -> IpcMessage:
     return IpcMessage(rows, nodes, buffers, codec, metadata, message.slice(len(metadata), body_size))
 
 
-def _table_fields(metadata: bytes, reference: int) -> list[int]:
+def _table_fields(metadata: bytes, reference: int, wanted: int = 4) -> list[int]:
     """Returns the positions of the first fields of the table that `reference` points to. An absent field has 0."""
     table = reference + _UINT32.unpack_from(metadata, reference)[0]
     vtable = table - _INT32.unpack_from(metadata, table)[0]
     # A vtable omits trailing fields that have their default value.
-    count = max(0, min((_UINT16.unpack_from(metadata, vtable)[0] - 4) // 2, _FIELDS_READ))
+    count = max(0, min((_UINT16.unpack_from(metadata, vtable)[0] - 4) // 2, wanted))
     fields = [table + offset if offset else 0 for offset in _VTABLES[count].unpack_from(metadata, vtable + 4)]
-    return fields + [0] * (_FIELDS_READ - count)
+    return fields + [0] * (wanted - count)
 
 
 def _struct_vector(metadata: bytes, reference: int) -> bytes:
@@ -218,6 +222,51 @@ def _struct_vector(metadata: bytes, reference: int) -> bytes:
     if end > len(metadata):
         raise CorruptRecord("A vector in the record batch message extends beyond the metadata.")
     return metadata[start + 4 : end]
+
+
+def check_schema_message(data: bytes) -> None:
+    """Checks that the memory and the time which Arrow needs for a schema message are proportional to its size.
+
+    A flatbuffer can refer to one table or string any number of times, and Arrow makes a copy for each reference. A few
+    kilobytes could therefore expand to gigabytes. Arrow's writers share nothing, so the parts of their messages never
+    add up to more than the whole.
+
+    Raises:
+        SchemaMismatch: The bytes are not a schema message, or its parts are shared.
+    """
+    remaining = len(data)
+
+    def elements(reference: int, element_bytes: int) -> range:
+        """Counts a vector or a string against the size of the message. Returns the references in a vector."""
+        nonlocal remaining
+        if not reference:
+            return range(0)
+        start = reference + _UINT32.unpack_from(data, reference)[0]
+        (count,) = _UINT32.unpack_from(data, start)
+        remaining -= count * element_bytes
+        if remaining < 0:
+            raise SchemaMismatch("The schema describes more than its message contains. Serialize it with pyarrow.")
+        return range(start + 4, start + 4 + 4 * count, 4)
+
+    try:
+        _, type_at, schema_at, _, metadata_at = _table_fields(data, PREFIX_SIZE, 5)
+        if PREFIX.unpack_from(data)[0] != CONTINUATION or not type_at or not schema_at or data[type_at] != SCHEMA:
+            raise SchemaMismatch("The data is not a serialized Arrow schema.")
+        _, fields_at, schema_metadata_at = _table_fields(data, schema_at, 3)
+        fields, metadata_vectors = list(elements(fields_at, _MIN_FIELD_BYTES)), [metadata_at, schema_metadata_at]
+        while fields:
+            name_at, _, type_id_at, type_at, _, children_at, metadata_at = _table_fields(data, fields.pop(), 7)
+            elements(name_at, 1)
+            if type_id_at and type_at and data[type_id_at] == _TIMESTAMP:
+                elements(_table_fields(data, type_at, 2)[1], 1)  # The time zone.
+            fields += elements(children_at, _MIN_FIELD_BYTES)
+            metadata_vectors.append(metadata_at)
+        for vector_at in metadata_vectors:
+            for pair_at in elements(vector_at, _MIN_KEY_VALUE_BYTES):
+                for string_at in _table_fields(data, pair_at, 2):
+                    elements(string_at, 1)
+    except (struct.error, LookupError) as error:
+        raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error!r}") from error
 
 
 def decompressed_body_size(buffers: bytes, body: Bytes) -> int:

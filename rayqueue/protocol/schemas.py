@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.protocol.ipc import check_schema_message
 
 TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
 HEADERS_TYPE = pa.map_(pa.string(), pa.binary())
@@ -33,6 +34,7 @@ def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
     """Returns the type that a column of type `kind` has in the log.
 
     Views become plain strings or binaries, dictionaries become their values, and extension types become their storage.
+    Nested fields lose their metadata, which could name an extension type that only some processes know.
 
     Raises:
         SchemaMismatch: The log cannot store the type.
@@ -47,21 +49,26 @@ def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
     if types.is_string_view(kind) or types.is_binary_view(kind):
         return pa.string() if types.is_string_view(kind) else pa.binary()
     if types.is_struct(kind):
-        fields = [kind.field(i) for i in range(kind.num_fields)]
-        return pa.struct([f.with_type(storable_type(f.type, depth + 1)) for f in fields])
+        return pa.struct([_storable_field(kind.field(i), depth + 1) for i in range(kind.num_fields)])
     if types.is_map(kind):
         return pa.map_(storable_type(kind.key_type, depth + 1), storable_type(kind.item_type, depth + 1))
     if types.is_fixed_size_list(kind):
-        return pa.list_(kind.value_field.with_type(storable_type(kind.value_type, depth + 1)), kind.list_size)
+        return pa.list_(_storable_field(kind.value_field, depth + 1), kind.list_size)
     if types.is_large_list(kind):
-        return pa.large_list(kind.value_field.with_type(storable_type(kind.value_type, depth + 1)))
+        return pa.large_list(_storable_field(kind.value_field, depth + 1))
     if types.is_list(kind):
-        return pa.list_(kind.value_field.with_type(storable_type(kind.value_type, depth + 1)))
+        return pa.list_(_storable_field(kind.value_field, depth + 1))
+    if types.is_timestamp(kind):
+        return pa.timestamp(kind.unit, kind.tz)  # This rejects a time zone that is not UTF-8.
     if _is_plain(kind):
         return kind
     raise SchemaMismatch(
         f"Columns of type {kind} are not supported. Use a primitive, temporal, decimal, list, struct or map type."
     )
+
+
+def _storable_field(field: pa.Field, depth: int) -> pa.Field:
+    return pa.field(field.name, storable_type(field.type, depth), field.nullable)
 
 
 def plain_type(kind: pa.BaseExtensionType) -> pa.DataType:
@@ -117,8 +124,30 @@ def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     repeated = sorted({name for name in names if names.count(name) > 1})
     if repeated:
         raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
-    fields = [pa.field(f.name, storable_type(f.type), f.nullable) for f in schema]
+    fields = [_storable_field(field, 0) for field in schema]
     return pa.schema([*fields, pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)])
+
+
+def parse_typed_schema(data: bytes) -> pa.Schema:
+    """Returns the log schema for the serialized schema of a client, which may be hostile.
+
+    The schema is stored permanently, and every replica of the topic opens it. So this function first performs the
+    operations that a replica needs, on a batch without rows.
+
+    Raises:
+        SchemaMismatch: The bytes are not a schema, or a log cannot use the schema.
+    """
+    check_schema_message(data)
+    try:
+        schema = deserialize_schema(serialize_schema(typed_log_schema(deserialize_schema(data))))
+        empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
+        for column in pa.ipc.read_record_batch(empty.serialize(), schema).columns:
+            column.validate(full=True)
+    except SchemaMismatch:
+        raise
+    except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
+        raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error
+    return schema
 
 
 def serialize_schema(schema: pa.Schema) -> bytes:
@@ -134,7 +163,7 @@ def deserialize_schema(data: bytes) -> pa.Schema:
     """
     try:
         return pa.ipc.read_schema(pa.py_buffer(data))
-    except (pa.ArrowInvalid, OSError) as error:
+    except (pa.ArrowException, OSError) as error:
         raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error}") from error
 
 

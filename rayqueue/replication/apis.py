@@ -11,8 +11,10 @@ from typing import Any, TypeVar
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import (
     FencedLeaderEpoch,
+    InvalidTopic,
     NotEnoughReplicas,
     OffsetOutOfRange,
     ProtocolError,
@@ -189,6 +191,11 @@ class ReplicaApis:
 
         async def delete(query: rpc.DeleteRecordsQuery) -> rpc.OffsetResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
+            if partition.topic.name in INTERNAL_TOPICS:
+                raise InvalidTopic(
+                    f"Cannot delete records of the internal topic {partition.topic.name}. Delete a group or its "
+                    "offsets instead."
+                )
             return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s))
 
         return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
@@ -221,7 +228,9 @@ class ReplicaApis:
                 raise NotEnoughReplicas(
                     f"Producer {query.producer_id} has uncommitted records in partition {partition}."
                 )
-            return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset)
+            entry = partition.producers.entries.get(query.producer_id)
+            epoch = -1 if entry is None else entry.producer_epoch
+            return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset, producer_epoch=epoch)
 
         return rpc.DescribeProducersResponse(await _run_queries(request.queries, describe, rpc.ProducerResult))
 

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import AdminClient, Consumer, errors
+from rayqueue.protocol import ipc
 from rayqueue.protocol.api import encode
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import TopicInfo
@@ -167,6 +168,16 @@ def test_producer_that_reads_no_responses_blocks_no_other_producer(wire: WireCli
     assert not thread.is_alive()
 
 
+@pytest.mark.parametrize(("nodes", "buffers"), [(1, 0), (0, 1), (1, 2), (100_000, 0)])
+def test_batch_with_surplus_nodes_or_buffers_is_rejected(wire: WireClient, topic: TopicInfo, nodes, buffers):
+    message = ipc.split_message(records([b"x"]).serialize())
+    padded = msgspec.structs.replace(
+        message, nodes=message.nodes + bytes(16 * nodes), buffers=message.buffers + bytes(16 * buffers)
+    )
+    data = (b"0" * ipc.VALUE_DIGITS).join(ipc.metadata_template(padded)) + message.body.to_pybytes()
+    assert error_of(produce(wire.connect(topic), Batch(topic.topic_id, pa.py_buffer(data)))) is errors.SchemaMismatch
+
+
 def test_client_cannot_act_as_a_follower(wire: WireClient, topic: TopicInfo):
     with pytest.raises(errors.AuthenticationError):
         request = ReplicateRequest([], [], [], 0, FollowerIdentity(1, "forged", 1))
@@ -181,6 +192,17 @@ def test_client_cannot_write_to_the_offsets_topic(cluster: InProcessCluster, wir
         offsets, [b"x"], producer=(GROUP_PRODUCER_BASE + 99, 0, 0), leader_epoch=offsets.partitions[0].leader_epoch
     )
     assert error_of(produce(wire.connect(offsets), forged)) is errors.InvalidTopic
+
+
+def test_client_cannot_delete_records_of_the_offsets_topic(cluster: InProcessCluster, topic: TopicInfo):
+    with Consumer(bootstrap_servers=cluster.bootstrap_servers, group_id="group") as consumer:
+        consumer.committed([(topic.name, 0)])
+    with AdminClient(cluster.bootstrap_servers) as admin:
+        with pytest.raises(errors.InvalidTopic):
+            admin.delete_records({("__consumer_offsets", 0): -1})
+        for change in ({"cleanup.policy": "delete"}, {"retention_ms": 1}, {"max.message.bytes": None}):
+            with pytest.raises(errors.InvalidTopic):
+                admin.alter_topic_config("__consumer_offsets", change)
 
 
 @pytest.mark.parametrize(

@@ -170,6 +170,35 @@ def test_owner_that_loses_the_race_for_a_generation_loads_again(groups: Groups, 
     assert generations == [2, 3]
 
 
+@pytest.mark.parametrize("generation", [2, 5000, GENERATIONS_PER_PRODUCER_ID])
+def test_shard_loads_after_its_last_owner_record_was_lost(groups: Groups, monkeypatch, generation):
+    with monkeypatch.context() as patch:
+        patch.setattr(group_log, "encode_record", lambda _: encode_record(BARRIER))
+        with groups.as_owner(generation) as append:
+            patch.undo()
+            append([groups.offset_record(2)])
+            groups.cluster.start_group_coordinator(0)
+            assert groups.offsets() == [2]
+            with pytest.raises(errors.ProducerFenced):
+                append([groups.offset_record(3)])
+
+
+def test_repeated_load_failures_are_reported_until_a_load_succeeds(groups: Groups, monkeypatch):
+    async def fail(log: ShardLog, owner: ShardOwner) -> int:
+        raise errors.NotEnoughReplicas("The ISR is too small.")
+
+    groups.cluster.stop_group_coordinator(0)
+    monkeypatch.setattr(group_coordinator, "RELOAD_BACKOFF_MAX_S", 0.02)
+    monkeypatch.setattr(ShardLog, "fence", fail)
+    groups.cluster.start_group_coordinator(0)
+    actor = groups.cluster._groups[0]
+    assert GROUPS_TOPIC in wait_until(lambda: actor.report().problem, TIMEOUT_S)
+    assert actor.report().error == errors.NotEnoughReplicas.code
+    monkeypatch.undo()
+    wait_until(lambda: not actor.report().problem, TIMEOUT_S)
+    assert groups.offsets() == [1]
+
+
 def test_new_leader_loads_a_log_of_many_batches(tmp_path, monkeypatch):
     monkeypatch.setattr(group_log, "FETCH_CREDIT_BYTES", 100_000)
     names = [name for number in range(6_000) if rpc.shard_of(name := f"group-{number}", 2) == SHARD]
