@@ -25,7 +25,7 @@ from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.metadata import ClusterState, Record, describe_cluster
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, GroupCoordinatorNotAvailable, TopicAlreadyExists
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import Empty
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
     FIND_GROUP_COORDINATOR,
     FindGroupCoordinatorRequest,
@@ -282,7 +282,7 @@ async def describe_or_create(
     missing = sorted(set(request.topics) - {topic.name for topic in response.topics})
     if not missing:
         return response
-    specs = [rpc.TopicSpec(name, -1, -1, {}, b"", "") for name in missing]
+    specs = [rpc.TopicSpec(name, -1, -1, {}, b"", "") for name in missing[:MAX_SHORT_LIST]]  # Clients ask again.
     created = await create(rpc.CreateTopicsRequest(specs, AUTO_CREATE_TIMEOUT_MS))
     for result in created.results:
         # A topic that cannot be created is absent from the response, and the client reports it as unknown.

@@ -30,6 +30,7 @@ from rayqueue.client.admin.topics import (
     describe,
     describe_cluster,
     difference,
+    split_specs,
     topic_spec,
 )
 from rayqueue.client.arguments import ByPartition, Partition, topic_names, whole
@@ -179,7 +180,7 @@ class AdminClient(AdminGroups):
                 ) from None
 
     def create_topics(self, topics: Sequence[NewTopic]) -> None:
-        """Creates several topics in one request. The request is not atomic.
+        """Creates several topics. The operation is not atomic.
 
         Raises:
             RayQueueError: A topic could not be created, for one of the reasons listed under `create_topic`. The message
@@ -191,8 +192,7 @@ class AdminClient(AdminGroups):
         doubled = sorted({spec.name for spec in specs if [other.name for other in specs].count(spec.name) > 1})
         if doubled:
             raise TopicAlreadyExists(f"Topic {doubled[0]!r} is listed twice. Remove one of the entries.")
-        if specs:
-            self._change(CREATE_TOPICS, CreateTopicsRequest(specs, CHANGE_TIMEOUT_MS))
+        self._change(CREATE_TOPICS, *(CreateTopicsRequest(group, CHANGE_TIMEOUT_MS) for group in split_specs(specs)))
 
     def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records.
@@ -394,16 +394,16 @@ class AdminClient(AdminGroups):
         self._client.refresh([name], self._index)
         return self._client.topic(name)
 
-    def _change(self, api: Api[Any, TopicsResponse], request: Any) -> None:
+    def _change(self, api: Api[Any, TopicsResponse], *requests: Any) -> None:
         """Asks the coordinator for a change of topics, and waits until the brokers know of it.
 
         Raises:
             RayQueueError: the first topic's error.
         """
-        response = self._ask(api, request)
-        failed = [result for result in response.results if result.error]
+        results = [result for request in requests for result in self._ask(api, request).results]
+        failed = [result for result in results if result.error]
         if failed:
-            raise first_error(failed, [r.name for r in response.results if not r.error], "created")
+            raise first_error(failed, [r.name for r in results if not r.error], "created")
 
     def _ask(self, api: Api[Any, Any], request: Any) -> Any:
         """Asks the coordinator, and waits until the brokers know of what it did."""

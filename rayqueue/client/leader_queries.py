@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_code
 from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetQuery, OffsetResult
 
 
@@ -80,9 +81,11 @@ def try_leaders(
     while pending:
         for address, places in _by_leader(client, questions, pending, outcomes, refresh=attempt > 0).items():
             asked = [questions[place]._replace(topic_id=topic_id) for place, topic_id in places]
-            left_s = max(0.05, deadline - time.monotonic())
+            answers: list[A] = []
             try:
-                answers = ask(client.channel(*address), asked, left_s)
+                for start in range(0, len(asked), MAX_SHORT_LIST):
+                    left_s = max(0.05, deadline - time.monotonic())
+                    answers += ask(client.channel(*address), asked[start : start + MAX_SHORT_LIST], left_s)
             except RayQueueError as error:
                 outcomes.update((place, error) for place, _ in places)
                 continue

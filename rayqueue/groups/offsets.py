@@ -145,14 +145,14 @@ def _is_superseded(stored: OffsetAndMetadata | None, committer_id: str, sequence
 
 
 def fetch_offsets(group: ConsumerGroup, request: OffsetFetchRequest) -> OffsetFetchResponse:
-    """Returns the requested offsets.
+    """Returns the requested offsets, each only once, so that the response is never larger than the stored offsets.
 
     Raises:
         UnknownMember: The sender is no longer a member, so its partitions may have other owners.
     """
     if request.member_id:
         _check_member(group, request.member_id)
-    partitions = sorted(group.offsets) if request.partitions is None else request.partitions
+    partitions = sorted(group.offsets) if request.partitions is None else dict.fromkeys(request.partitions)
     return OffsetFetchResponse(committed_offsets(group, partitions))
 
 

@@ -347,8 +347,14 @@ class ServerConnection(Connection):
     # Responding
 
     def respond(self, correlation_id: int, response: Any, buffers: Sequence[Buffer] = ()) -> None:
-        """Sends a response without blocking. Does nothing if the connection is closed."""
-        self.write(framing.build_frame(RESPONSE_HEADER.pack(correlation_id, 0), encode(response), buffers))
+        """Sends a response without blocking, or an error if it cannot be encoded. Does nothing after `close`."""
+        try:
+            frame = framing.build_frame(RESPONSE_HEADER.pack(correlation_id, 0), encode(response), buffers)
+        except Exception as error:  # The request can determine the response, so this must not end the process.
+            log.exception("Failed to encode a %s for %r", type(response).__name__, self)
+            self.fail(correlation_id, RayQueueError(f"The server failed to encode its response: {error}"))
+        else:
+            self.write(frame)
 
     def fail(self, correlation_id: int, error: RayQueueError) -> None:
         """Sends an error response. The connection stays open."""

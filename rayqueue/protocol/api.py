@@ -8,7 +8,7 @@ without a new version. Topic ids are 16 bytes, and timestamps are milliseconds s
 from __future__ import annotations
 
 import threading
-from typing import Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
@@ -20,6 +20,17 @@ Response = TypeVar("Response")
 
 # Kafka's API keys are below 100. Keys from here on are rayqueue's own.
 FIRST_NATIVE_KEY = 10_000
+
+# Every list and every id in a client's request has a limit, so that one request cannot occupy the server's event loop.
+# The decoder enforces the limits before a handler sees the request.
+MAX_SHORT_LIST = 1_000  # For independent items. A client splits more of them over several requests.
+MAX_LONG_LIST = 100_000  # For topics or partitions that belong together. It is the default of `max.partitions`.
+MAX_NAME_CHARACTERS = 1_024  # Handlers reject shorter invalid names with a more specific error.
+
+ShortList = Annotated[list[T], msgspec.Meta(max_length=MAX_SHORT_LIST)]
+LongList = Annotated[list[T], msgspec.Meta(max_length=MAX_LONG_LIST)]
+Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARACTERS)]
+TopicId = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 encode = msgspec.msgpack.Encoder().encode
 

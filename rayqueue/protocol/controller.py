@@ -6,10 +6,13 @@ An `error` field has the numeric code of a class in `rayqueue.errors`, or 0 for 
 from __future__ import annotations
 
 import enum
+from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
+
+_AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
 # --- Metadata ---
 
@@ -107,7 +110,7 @@ class MetadataRequest(msgspec.Struct, array_like=True):
         auto_create: Whether to create missing topics, if `auto.create.topics.enable` is set.
     """
 
-    topics: list[str] | None
+    topics: LongList[Name] | None
     min_index: int = -1
     auto_create: bool = False
 
@@ -146,19 +149,19 @@ class TopicSpec(msgspec.Struct, array_like=True):
         topic_id: 16 random bytes, which make a retry idempotent. If it is empty, the controller chooses the id.
     """
 
-    name: str
+    name: Name
     partitions: int
     replication_factor: int
-    configs: dict[str, str]
+    configs: Annotated[dict[Name, Name], _AT_MOST_100]
     schema: bytes
-    key_column: str
-    topic_id: bytes = b""
+    key_column: Name
+    topic_id: TopicId = b""
 
 
 class CreateTopicsRequest(msgspec.Struct, array_like=True):
     """Creates topics. Each succeeds or fails independently."""
 
-    topics: list[TopicSpec]
+    topics: ShortList[TopicSpec]
     timeout_ms: int = 30_000
 
 
@@ -185,14 +188,14 @@ class CreateGroupsTopic(msgspec.Struct, array_like=True):
 class DeleteTopicsRequest(msgspec.Struct, array_like=True):
     """Deletes topics. Each succeeds or fails independently."""
 
-    names: list[str]
+    names: ShortList[Name]
     timeout_ms: int = 30_000
 
 
 class CreatePartitionsRequest(msgspec.Struct, array_like=True):
     """Increases the total number of partitions of a topic to `partitions`."""
 
-    name: str
+    name: Name
     partitions: int
     timeout_ms: int = 30_000
 
@@ -200,8 +203,8 @@ class CreatePartitionsRequest(msgspec.Struct, array_like=True):
 class AlterConfigRequest(msgspec.Struct, array_like=True):
     """Changes settings of a topic. A value of `None` removes the override."""
 
-    name: str
-    configs: dict[str, str | None]
+    name: Name
+    configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
     timeout_ms: int = 30_000
 
 
@@ -308,7 +311,7 @@ class ElectLeadersRequest(msgspec.Struct, array_like=True):
         unclean: Whether to run unclean elections instead, for partitions without an online leader (KIP-460).
     """
 
-    keys: list[tuple[bytes, int]] | None
+    keys: LongList[tuple[TopicId, int]] | None
     unclean: bool = False
 
 
@@ -322,9 +325,9 @@ class ElectLeadersResponse(ChangeResponse):
 class Reassignment(msgspec.Struct, array_like=True):
     """The target replicas of a partition with the preferred leader first, or `None` to cancel its reassignment."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
-    replicas: list[int] | None
+    replicas: Annotated[list[int], _AT_MOST_100] | None
 
 
 class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
@@ -335,7 +338,7 @@ class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
             all reassignments. 0 removes the limit, and -1 keeps the current one.
     """
 
-    changes: list[Reassignment]
+    changes: LongList[Reassignment]
     throttle: int = -1
 
 

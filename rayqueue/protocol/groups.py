@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.murmur2 import partition_of
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
@@ -22,7 +22,7 @@ NO_OFFSET = -1
 class GroupPartition(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
     """Identifies a partition by its topic id, so that a recreated topic is a different topic."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
 
 
@@ -58,7 +58,7 @@ class FindGroupCoordinatorRequest(msgspec.Struct, array_like=True):
         shard: A shard to look up instead of the group's, or -1.
     """
 
-    group_id: str
+    group_id: Name
     failed_epoch: int = -1
     shard: int = -1
 
@@ -98,18 +98,18 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
             coordinator ignores this field unless `member_epoch` is the current one.
     """
 
-    group_id: str
-    member_id: str
+    group_id: Name
+    member_id: Name
     member_epoch: int
-    instance_id: str = ""
-    host: str = ""
-    client_id: str = ""
-    local_brokers: list[int] | None = None
+    instance_id: Name = ""
+    host: Name = ""
+    client_id: Name = ""
+    local_brokers: ShortList[int] | None = None
     session_timeout_ms: int = 45_000
     rebalance_timeout_ms: int = 0
-    topics: list[str] | None = None
-    assignor: str = ""
-    owned: list[GroupPartition] | None = None
+    topics: LongList[Name] | None = None
+    assignor: Name = ""
+    owned: LongList[GroupPartition] | None = None
 
 
 class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
@@ -151,7 +151,7 @@ class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
         commit_ms: The time of the commit. It is 0 in requests.
     """
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     offset: int
     leader_epoch: int = -1
@@ -171,12 +171,12 @@ class OffsetCommitRequest(msgspec.Struct, array_like=True):
         committer_id: The owner of the sequence numbers if there is no `member_id`, or "".
     """
 
-    group_id: str
-    member_id: str
+    group_id: Name
+    member_id: Name
     member_epoch: int
-    offsets: list[CommittedOffset]
+    offsets: LongList[CommittedOffset]
     sequence: int = 0
-    committer_id: str = ""
+    committer_id: Name = ""
 
 
 class OffsetCommitResponse(msgspec.Struct, array_like=True):
@@ -194,13 +194,13 @@ class OffsetFetchRequest(msgspec.Struct, array_like=True):
         member_id: A member that must still belong to the group, or "".
     """
 
-    group_id: str
-    partitions: list[GroupPartition] | None
-    member_id: str = ""
+    group_id: Name
+    partitions: LongList[GroupPartition] | None
+    member_id: Name = ""
 
 
 class OffsetFetchResponse(msgspec.Struct, array_like=True):
-    """Has one offset for each requested partition."""
+    """Has one offset for each requested partition. A partition that is requested again is not repeated."""
 
     offsets: list[CommittedOffset]
 
@@ -230,7 +230,7 @@ class ListGroupsResponse(msgspec.Struct, array_like=True):
 class DescribeGroupRequest(msgspec.Struct, array_like=True):
     """Describes a group. The error is `GroupNotFound` if it does not exist."""
 
-    group_id: str
+    group_id: Name
 
 
 class MemberDescription(msgspec.Struct, array_like=True):
@@ -278,8 +278,8 @@ class DeleteGroupRequest(msgspec.Struct, array_like=True):
         partitions: The partitions whose offsets to delete, or None to delete the whole group.
     """
 
-    group_id: str
-    partitions: list[GroupPartition] | None = None
+    group_id: Name
+    partitions: LongList[GroupPartition] | None = None
 
 
 FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinatorRequest, GroupCoordinatorAddress)

@@ -294,6 +294,16 @@ def decompressed_body_size(buffers: bytes, body: Bytes) -> int:
     return total
 
 
+def declared_decompressed_size(data: Bytes) -> int:
+    """Returns the number of bytes that decoding a message would decompress. It is 0 without compression.
+
+    Raises:
+        CorruptRecord: The bytes are not a record batch message.
+    """
+    message = split_message(pa.py_buffer(data))
+    return 0 if message.codec == "none" else decompressed_body_size(message.buffers, message.body)
+
+
 # Stored messages
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.api import Api, Empty, LongList, ShortList, TopicId
 
 # Producer ids from here on belong to group coordinators.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -32,6 +32,9 @@ UInt32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
 
 # Producing
 
+# The limit for the compressed batches of one request after decompression. It does not apply to the first one.
+MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
+
 
 class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     """Describes one record batch for one partition. The batch itself is an Arrow IPC message in the frame's buffers.
@@ -44,7 +47,7 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
         size: The size of the message in the shared memory, or 0 if the message is in the frame.
     """
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: Int32
     leader_epoch: Int32
     producer_id: Int64
@@ -69,7 +72,7 @@ class ProduceRequest(msgspec.Struct, array_like=True, gc=False):
 
     acks: int
     timeout_ms: Int32
-    batches: list[ProduceBatch]
+    batches: ShortList[ProduceBatch]
 
 
 class ProduceResult(msgspec.Struct, array_like=True, gc=False):
@@ -124,7 +127,7 @@ class FetchPartition(msgspec.Struct, array_like=True):
     """
 
     subscription: int
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     offset: int
     leader_epoch: int
@@ -141,8 +144,8 @@ class FetchRequest(msgspec.Struct, array_like=True):
         credit: The number of additional bytes that the server may send, counted after decompression.
     """
 
-    add: list[FetchPartition]
-    remove: list[int]
+    add: LongList[FetchPartition]
+    remove: LongList[int]
     credit: int
 
 
@@ -188,7 +191,7 @@ class VerifyBatchRequest(msgspec.Struct, array_like=True):
     over, or `CorruptRecord` if this is the only copy.
     """
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     offset: int
 
@@ -304,14 +307,14 @@ class OffsetQuery(msgspec.Struct, array_like=True):
             query.
     """
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     timestamp: int
     leader_epoch: int = -1
 
 
 class ListOffsetsRequest(msgspec.Struct, array_like=True):
-    queries: list[OffsetQuery]
+    queries: ShortList[OffsetQuery]
 
 
 class OffsetResult(msgspec.Struct, array_like=True):
@@ -330,19 +333,19 @@ class ListOffsetsResponse(msgspec.Struct, array_like=True):
 class DeleteRecordsQuery(msgspec.Struct, array_like=True):
     """Deletes the records below an offset (KIP-107). The result is the new log start offset."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     offset: int
 
 
 class DeleteRecordsRequest(msgspec.Struct, array_like=True):
-    queries: list[DeleteRecordsQuery]
+    queries: ShortList[DeleteRecordsQuery]
 
 
 class MeasureQuery(msgspec.Struct, array_like=True):
     """Measures the committed records from `start` up to but excluding `end`."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     start: int
     end: int
@@ -353,7 +356,7 @@ class MeasureRequest(msgspec.Struct, array_like=True):
     splits: The approximate number of split points that are wanted for each query.
     """
 
-    queries: list[MeasureQuery]
+    queries: ShortList[MeasureQuery]
     splits: int
 
 
@@ -382,13 +385,13 @@ class MeasureResponse(msgspec.Struct, array_like=True):
 class ProducerQuery(msgspec.Struct, array_like=True):
     """Looks up the progress of one producer in one partition (compare KIP-664)."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     producer_id: int
 
 
 class DescribeProducersRequest(msgspec.Struct, array_like=True):
-    queries: list[ProducerQuery]
+    queries: ShortList[ProducerQuery]
 
 
 class ProducerResult(msgspec.Struct, array_like=True):
@@ -414,7 +417,7 @@ class DescribeProducersResponse(msgspec.Struct, array_like=True):
 class WrittenQuery(msgspec.Struct, array_like=True):
     """Finds the records from `offset` on that the producers with the ids `first` to `last`, inclusive, have written."""
 
-    topic_id: bytes
+    topic_id: TopicId
     partition: int
     first: int
     last: int
@@ -422,7 +425,7 @@ class WrittenQuery(msgspec.Struct, array_like=True):
 
 
 class FindWrittenRequest(msgspec.Struct, array_like=True):
-    queries: list[WrittenQuery]
+    queries: ShortList[WrittenQuery]
 
 
 class WrittenResult(msgspec.Struct, array_like=True):

@@ -22,6 +22,7 @@ Callbacks = dict[Callable[[], None], None]
 TICK_INTERVAL_S = 0.05
 WRITE_THREADS = 3
 READ_THREADS = 2
+VALIDATION_THREADS = 2
 CLEANER_NICENESS = 10
 
 
@@ -106,6 +107,8 @@ class ReplicaContext:
         # Reads have their own threads, so that a queue of fsyncs does not delay consumers and followers.
         self.write_pool = ThreadPoolExecutor(WRITE_THREADS, "log-writer")
         self.read_pool = ThreadPoolExecutor(READ_THREADS, "log-reader")
+        # Validation has its own threads too, so that it never waits for a disk and never delays a read.
+        self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
         self._deferred_work_scheduled = False
@@ -162,7 +165,7 @@ class ReplicaContext:
             task.cancel()
         if self._tick_timer is not None:
             self._tick_timer.cancel()
-        for pool in (self.write_pool, self.read_pool, self.cleaner_pool):
+        for pool in (self.write_pool, self.read_pool, self.validation_pool, self.cleaner_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
 

@@ -9,6 +9,7 @@ reflects the state of the partition at that time.
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from typing import Any, Generic, TypeVar
 
@@ -37,6 +38,7 @@ from rayqueue.storage.segment import LogSlice
 
 MAX_SUBSCRIPTIONS = 100_000
 MAX_PARTS_PER_RESPONSE = 1024
+SUBSCRIPTIONS_PER_STEP = 1_000  # A larger fetch request is applied over several iterations of the loop.
 
 
 class Subscription(ABC):
@@ -312,6 +314,10 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
     ) -> None:
         """Applies a request of the consumer."""
+        if len(request.add) > SUBSCRIPTIONS_PER_STEP or len(request.remove) > SUBSCRIPTIONS_PER_STEP:
+            connection.pause_reading()  # Later requests must not overtake this one.
+            self.context.spawn(self._handle_in_steps(request))
+            return
         if not (request.add or request.remove or request.credit):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
         self.remove(request.remove)
@@ -321,6 +327,21 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
             except RayQueueError as error:
                 self.send_final_part(FetchPart(wanted.subscription, -1, -1, -1, error=error.code, message=str(error)))
         self.add_credit(request.credit)
+
+    async def _handle_in_steps(self, request: FetchRequest) -> None:
+        size = SUBSCRIPTIONS_PER_STEP
+        steps = [FetchRequest([], request.remove[at : at + size], 0) for at in range(0, len(request.remove), size)]
+        steps += [FetchRequest(request.add[at : at + size], [], 0) for at in range(0, len(request.add), size)]
+        steps[-1].credit = request.credit
+        for step in steps:
+            if self._connection.closed:
+                return
+            try:
+                self.handle(self._connection, self._correlation_id, step, [])
+            except RayQueueError as error:
+                self._connection.frame_rejected(error)
+            await asyncio.sleep(0)
+        self._connection.resume_reading()
 
     def _subscribe(self, request: FetchPartition) -> None:
         self.check_new_id(request.subscription)

@@ -142,6 +142,9 @@ class LogValidator:
             low, high = min(timestamps), max(timestamps)
         else:
             message = ipc.split_message(pa.py_buffer(view))
+            if batch.attributes != COMPRESSION_CODES[message.codec]:
+                # This must precede decoding, because the attributes decide whether the event loop validates the batch.
+                raise _attributes_error(batch, message.codec)
             self._check_layout(message)
             size = self._check_sizes(message)
             template, rows, codec = ipc.metadata_template(message), message.length, message.codec
@@ -157,7 +160,7 @@ class LogValidator:
         if rows != batch.record_count:
             raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
         if batch.attributes != COMPRESSION_CODES[codec]:
-            raise ProtocolError(f"The attributes {batch.attributes} do not match the batch's compression ({codec}).")
+            raise _attributes_error(batch, codec)
         if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
             raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
         if low < 0 or high > MAX_TIMESTAMP_MS:
@@ -227,6 +230,10 @@ class LogValidator:
             if records.column(index).null_count:
                 raise SchemaMismatch(f"The column {self._schema.field(index).name} has nulls but is not nullable.")
         return records
+
+
+def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:
+    return ProtocolError(f"The attributes {batch.attributes} do not match the batch's compression ({codec}).")
 
 
 def _count_nodes_and_buffers(types: list[pa.DataType]) -> tuple[int, int]:

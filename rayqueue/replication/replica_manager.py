@@ -31,6 +31,7 @@ from rayqueue.errors import (
     InvalidTopic,
     NotLeaderOrFollower,
     RayQueueError,
+    RecordTooLarge,
     StorageError,
     UnknownTopicOrPartition,
 )
@@ -38,7 +39,8 @@ from rayqueue.net.connection import Connector
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.batch_header import COMPRESSION_MASK
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.protocol.ipc import declared_decompressed_size
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.protocol.schemas import deserialize_schema
 from rayqueue.replication.context import ReplicaContext, TokenBucket
 from rayqueue.replication.controller_channel import CallController, ControllerChannel, PartitionKey
@@ -52,7 +54,7 @@ from rayqueue.storage.segment import LogSlice
 logger = logging.getLogger(__name__)
 
 # The loop validates this many bytes of a request itself, because a thread switch would cost more than the work. Larger
-# requests go to the read pool. So do compressed batches, whose size does not show how much work they are.
+# requests go to the validation pool. So do compressed batches, whose size does not show how much work they are.
 MAX_INLINE_VALIDATION_BYTES = 1 << 20
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
@@ -199,16 +201,28 @@ class ReplicaManager:
         wall_ms: int,
         on_written: Callable[[], None] | None,
     ) -> None:
+        """Validates one batch after the other, so that the batches of other requests are validated in between."""
+        context = self.context
+        decompressed_bytes = 0
+
         def validate(partition: Partition, pending: PendingBatch, data: Buffer) -> ValidatedBatch | RayQueueError:
+            nonlocal decompressed_bytes
             try:
+                size = declared_decompressed_size(data)
+                if size and decompressed_bytes and decompressed_bytes + size > MAX_DECOMPRESSED_REQUEST_BYTES:
+                    raise RecordTooLarge(
+                        f"The compressed batches of the request exceed {MAX_DECOMPRESSED_REQUEST_BYTES} bytes after "
+                        "decompression. Send fewer batches in one request."
+                    )
+                decompressed_bytes += size  # A batch that turns out to be invalid has caused the same work.
                 return partition.topic.validator.validate(pending.batch, data, partition.config, wall_ms)
             except RayQueueError as error:
                 return error.with_traceback(None)
 
-        context = self.context
-        results = await context.loop.run_in_executor(context.read_pool, lambda: [validate(*item) for item in deferred])
-        for (partition, pending, _), result in zip(deferred, results, strict=True):
-            pending.validated = result
+        for partition, pending, data in deferred:
+            pending.validated = await context.loop.run_in_executor(
+                context.validation_pool, validate, partition, pending, data
+            )
             context.defer(context.writes, partition.write_pending)
         if on_written is not None:
             context.defer(context.cleanups, on_written)

@@ -191,6 +191,17 @@ async def test_invalid_request_gets_an_error_code_and_ends_its_connection(
         await assert_serves(server)
 
 
+@pytest.mark.parametrize("is_coroutine", [False, True])
+@on_both_loops
+async def test_response_that_exceeds_the_frame_size_becomes_an_error(run, monkeypatch, is_coroutine):
+    api = Api(20_100, "Oversized", int, bytes)
+    async with serving() as server, raw_client(server) as client:
+        server.register(api, (lambda size: asyncio.sleep(0, bytes(size))) if is_coroutine else bytes)
+        monkeypatch.setattr(server_module.framing, "MAX_FRAME_BYTES", 1000)
+        assert (await client.call(frame(api.key, 2000)))[0] == errors.RayQueueError.code
+        assert (await client.call(frame(api.key, 2)))[:2] == (0, bytes(2))
+
+
 @on_both_loops
 async def test_member_token_allows_member_requests(run):
     async with serving() as server, raw_client(server, MEMBER_TOKEN) as client:

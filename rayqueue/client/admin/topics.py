@@ -24,7 +24,8 @@ from rayqueue.config.settings import checked_text, to_text
 from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
 from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFactor, InvalidTopic, SchemaMismatch
 from rayqueue.net.addresses import format_address
-from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo, TopicSpec
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.controller import MAX_SCHEMA_BYTES, MetadataResponse, PartitionInfo, TopicInfo, TopicSpec
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.schemas import deserialize_schema, leaf_types, serialize_schema, typed_log_schema
 
@@ -53,6 +54,19 @@ def topic_spec(topic: NewTopic) -> TopicSpec:
         check_column(configs["partition.by"], columns, "partition.by", ConfigError)
     schema = b"" if columns is None else serialize_schema(columns)
     return TopicSpec(topic.name, partitions, replicas, configs, schema, topic.key_column or "", uuid.uuid4().bytes)
+
+
+def split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
+    """Splits topics into groups that each fit into one `CreateTopicsRequest`."""
+    groups: list[list[TopicSpec]] = []
+    schema_bytes = 0
+    for spec in specs:
+        if not groups or len(groups[-1]) == MAX_SHORT_LIST or schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
+            groups.append([])
+            schema_bytes = 0
+        groups[-1].append(spec)
+        schema_bytes += len(spec.schema)
+    return groups
 
 
 def _count(value: object, what: str, error: type[InvalidPartitions] | type[InvalidReplicationFactor]) -> int:

@@ -9,8 +9,15 @@ from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.core.effects import LookUp, Refresh, Repair
 from rayqueue.client.consumer.inbox import Inbox, MetadataCame, OffsetsCame, RepairEnded
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
+from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import LIST_OFFSETS, VERIFY_BATCH, ListOffsetsRequest, VerifyBatchRequest
+from rayqueue.protocol.replica import (
+    LIST_OFFSETS,
+    VERIFY_BATCH,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+    VerifyBatchRequest,
+)
 
 
 def ask_metadata(client: ClusterClient, refresh: Refresh, inbox: Inbox) -> None:
@@ -31,8 +38,11 @@ def ask_offsets(client: ClusterClient, lookup: LookUp, inbox: Inbox, timeout_s: 
     def run() -> None:
         try:
             channel = client.channel(lookup.endpoint.host, lookup.endpoint.port)
-            request = ListOffsetsRequest(lookup.queries)
-            inbox.put(OffsetsCame(lookup.number, channel.call(LIST_OFFSETS, request, timeout_s)))
+            response = ListOffsetsResponse([])
+            for start in range(0, len(lookup.queries), MAX_SHORT_LIST):
+                request = ListOffsetsRequest(lookup.queries[start : start + MAX_SHORT_LIST])
+                response.results += channel.call(LIST_OFFSETS, request, timeout_s).results
+            inbox.put(OffsetsCame(lookup.number, response))
         except RayQueueError as error:
             inbox.put(OffsetsCame(lookup.number, error))
 

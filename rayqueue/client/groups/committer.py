@@ -145,7 +145,9 @@ class Committer:
 
         member_id = self._standing().member_id if as_member else ""
         request = OffsetFetchRequest(self._group_id, list(partitions), member_id)
-        return self._calls.call(OFFSET_FETCH, request, timeout_s or self._timeout_s).offsets
+        offsets = self._calls.call(OFFSET_FETCH, request, timeout_s or self._timeout_s).offsets
+        by_partition = dict(zip(dict.fromkeys(partitions), offsets, strict=True))
+        return [by_partition[partition] for partition in partitions]
 
     # --- in the background -------------------------------------------------------------------------------------------
 

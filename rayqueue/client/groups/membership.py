@@ -15,6 +15,7 @@ from rayqueue.client.groups.core.effects import Member
 from rayqueue.client.groups.session import GroupSession, now_ms
 from rayqueue.client.groups.watch import Nudge, PollWatch, WaitingWatch
 from rayqueue.config.clients import ConsumerConfig
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 
 _LEAVE_MS = 3_000
 
@@ -85,7 +86,7 @@ def _member(engine: Engine) -> Member:
         member_id=str(uuid.uuid4()),
         instance_id=config.group_instance_id or "",
         host=socket.gethostname(),
-        client_id=config.client_id,
+        client_id=config.client_id[:MAX_NAME_CHARACTERS],  # It is only displayed.
         assignor=config.partition_assignment,
         session_timeout_ms=config.session_timeout_ms,
         rebalance_timeout_ms=config.max_poll_interval_ms if leaves else 0,

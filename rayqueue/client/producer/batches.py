@@ -21,7 +21,7 @@ from rayqueue.client.producer.future import Part, Receipt
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
-from rayqueue.protocol.ipc import PREFIX_SIZE, crc_of
+from rayqueue.protocol.ipc import PREFIX_SIZE, crc_of, declared_decompressed_size
 from rayqueue.protocol.schemas import HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.protocol.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
 
@@ -270,6 +270,7 @@ def _batch(
         crc=crc,
         message=message,
         part=part,
+        decompressed_size=0 if topic.codec == "none" else declared_decompressed_size(message),
     )
 
 

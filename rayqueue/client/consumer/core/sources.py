@@ -16,6 +16,7 @@ from rayqueue.client.consumer.core.followers import Followers
 from rayqueue.client.consumer.core.leaders import Leaders
 from rayqueue.client.consumer.core.streams import SILENCE_MAX_MS, SILENCE_MS, Stream
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, RayQueueError
+from rayqueue.protocol.api import MAX_LONG_LIST
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.replica import FetchPartition, FetchRequest
 
@@ -304,6 +305,12 @@ class Sources:
         limits = self._limits
         bound = min(limits.stream_bytes, max(1, len(stream.cursors)) * limits.partition_bytes)
         credit = stream.window.grant(bound)
+        while len(stream.remove) > MAX_LONG_LIST:
+            self._effects.append(Send(stream.endpoint, FetchRequest([], stream.remove[:MAX_LONG_LIST], 0)))
+            stream.remove = stream.remove[MAX_LONG_LIST:]
+        while len(stream.add) > MAX_LONG_LIST:
+            self._effects.append(Send(stream.endpoint, FetchRequest(stream.add[:MAX_LONG_LIST], stream.remove, 0)))
+            stream.add, stream.remove = stream.add[MAX_LONG_LIST:], []
         if credit or stream.add or stream.remove:
             self._effects.append(Send(stream.endpoint, FetchRequest(stream.add, stream.remove, credit)))
             stream.add, stream.remove = [], []

@@ -33,6 +33,7 @@ class Batch:
         lane: its partition's lane.
         record_count, size: records, and bytes of the message.
         min_timestamp, max_timestamp: ms since the epoch. attributes: compression bits. crc: of the message.
+        decompressed_size: The size of a compressed body after decompression, in bytes, or 0 without compression.
         deadline_ms: when it is given up.
         message, part: the shell's: what to send, and whom to tell.
         number: place in the lane's order; never changes.
@@ -42,8 +43,8 @@ class Batch:
     """
 
     __slots__ = (
-        "attempts", "attributes", "crc", "deadline_ms", "lane", "last_error", "max_timestamp", "message",
-        "min_timestamp", "number", "part", "record_count", "sent", "size", "stamp", "state",
+        "attempts", "attributes", "crc", "deadline_ms", "decompressed_size", "lane", "last_error", "max_timestamp",
+        "message", "min_timestamp", "number", "part", "record_count", "sent", "size", "stamp", "state",
     )  # fmt: skip
 
     def __init__(
@@ -59,10 +60,12 @@ class Batch:
         crc: int = 0,
         message: Any = None,
         part: Any = None,
+        decompressed_size: int = 0,
     ) -> None:
         self.lane = lane
         self.record_count = record_count
         self.size = size
+        self.decompressed_size = decompressed_size
         self.deadline_ms = deadline_ms
         self.min_timestamp = min_timestamp
         self.max_timestamp = max_timestamp

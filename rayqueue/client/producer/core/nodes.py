@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 from rayqueue.client.producer.core.effects import DeliverySettings
 from rayqueue.client.producer.core.lanes import Batch, Lane
 from rayqueue.errors import RayQueueError
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES
 
 # A batch of this size travels alone, without a copy; smaller ones of several partitions share a request.
 ALONE_BYTES = 128 * 1024
@@ -67,7 +69,7 @@ class Node:
     def next_batches(self, now_ms: float, max_bytes: int) -> list[Batch]:
         """The batches of one request: one a lane, lanes in turn; a large batch alone."""
         batches: list[Batch] = []
-        size = 0
+        size = decompressed_size = 0
         again: list[Lane] = []
         for lane in list(self.ready):
             batch = lane.next_batch() if lane.blocked_until_ms <= now_ms else None
@@ -75,7 +77,13 @@ class Node:
                 # An answer, or the end of its backoff, makes it ready again.
                 del self.ready[lane]
                 continue
-            if batches and (batch.size >= ALONE_BYTES or size + batch.size > max_bytes):
+            decompressed_size += batch.decompressed_size
+            if batches and (
+                batch.size >= ALONE_BYTES
+                or size + batch.size > max_bytes
+                or decompressed_size > MAX_DECOMPRESSED_REQUEST_BYTES
+                or len(batches) == MAX_SHORT_LIST
+            ):
                 break
             lane.send(batch)
             batches.append(batch)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from rayqueue.client.producer.core.effects import Connect, Delivered, RefreshMetadata
 from rayqueue.client.producer.core.nodes import ALONE_BYTES
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES
 from tests.unit.client.producer.delivery_rig import BACKOFF, OK, Rig, rows, sequences
 
 
@@ -48,6 +50,17 @@ def test_a_request_stays_below_max_request_size() -> None:
     for partition in range(5):
         rig.add(rig.lane(partition=partition), size=100)
     assert [len(send.rows) for send in rig.poll()] == [2, 2, 1]
+
+
+def test_request_stays_within_the_limits_of_the_protocol() -> None:
+    rig = Rig()
+    for partition in range(MAX_SHORT_LIST + 1):
+        rig.add(rig.lane(partition=partition))
+    assert [len(send.rows) for send in rig.poll()] == [MAX_SHORT_LIST, 1]
+    rig = Rig()
+    for partition, share in enumerate([2.0, 0.5, 0.5, 0.5]):
+        rig.add(rig.lane(partition=partition)).decompressed_size = int(share * MAX_DECOMPRESSED_REQUEST_BYTES)
+    assert [len(send.rows) for send in rig.poll()] == [1, 2, 1]
 
 
 def test_the_window_of_a_node_counts_requests() -> None:

@@ -1,0 +1,200 @@
+"""No single request can occupy a server, and the real clients stay within the limits that ensure this."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pyarrow as pa
+import pytest
+from msgspec import inspect
+
+from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
+from rayqueue.client.leader_queries import query_offsets
+from rayqueue.net.blocking import BlockingClient
+from rayqueue.protocol import controller, groups, replica
+from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
+from rayqueue.protocol.batch_header import COMPRESSION_CODES
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
+from rayqueue.replication.context import READ_THREADS, VALIDATION_THREADS
+from rayqueue.replication.fetch_session import SUBSCRIPTIONS_PER_STEP
+from rayqueue.replication.log_validator import LogValidator
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import unique_name
+from tests.wire.client import (
+    TIMEOUT_S,
+    Batch,
+    Reader,
+    WireClient,
+    batch_of,
+    compress,
+    error_of,
+    produce,
+    receive_results,
+    records,
+    send,
+)
+
+CLIENT_APIS = [
+    api
+    for module in (controller, groups, replica)
+    for api in vars(module).values()
+    if isinstance(api, Api) and not api.members_only
+]
+
+
+def unbounded_fields(kind: inspect.Type, name: str) -> set[str]:
+    if isinstance(kind, inspect.StructType):
+        children = [(field.type, f"{kind.cls.__name__}.{field.name}") for field in kind.fields]
+    else:
+        single = [getattr(kind, part) for part in ("item_type", "key_type", "value_type") if hasattr(kind, part)]
+        children = [(child, name) for child in (*single, *getattr(kind, "types", ()), *getattr(kind, "item_types", ()))]
+    own = {name} if getattr(kind, "max_length", 0) is None else set()
+    return own.union(*(unbounded_fields(*child) for child in children))
+
+
+def test_every_list_and_string_in_a_client_request_has_a_limit():
+    found = set().union(*(unbounded_fields(inspect.type_info(api.request), api.name) for api in CLIENT_APIS))
+    assert found == {"TopicSpec.schema", "CommittedOffset.metadata"}  # Their handlers check the size first.
+
+
+def test_fetch_with_too_many_subscriptions_is_rejected(wire: WireClient, topic: TopicInfo):
+    request = FetchRequest([FetchPartition(1, b"", 0, 0, 0, False)] * (MAX_LONG_LIST + 1), [], 0)
+    with pytest.raises(errors.ProtocolError):
+        wire.connect(topic).call(FETCH, request, TIMEOUT_S)
+
+
+def test_large_fetch_is_applied_in_steps_and_before_later_requests(wire: WireClient, topic: TopicInfo):
+    produce(wire.connect(topic), batch_of(topic, [b"a"]))
+    count, reader = 3 * SUBSCRIPTIONS_PER_STEP, Reader(wire.connect(topic))
+    unknown = [FetchPartition(number, b"", 0, 0, -1, False) for number in range(2, count + 2)]
+    reader.connection.send(FETCH, FetchRequest([*unknown, FetchPartition(1, topic.topic_id, 0, 0, -1, False)], [], 999))
+    reader.connection.send(FETCH, FetchRequest([], [], 0))
+    ids: list[int] = []
+    while PING not in ids or not reader.values:
+        parts = reader.receive()
+        assert len(parts) < count
+        ids += [part.subscription for part in parts if part.subscription != 1]
+    assert ids == [*range(2, count + 2), PING]
+
+
+def test_large_fetch_with_negative_credit_closes_only_its_connection(wire: WireClient, topic: TopicInfo):
+    with pytest.raises(errors.ProtocolError):
+        wire.connect(topic).call(FETCH, FetchRequest([], list(range(2 * SUBSCRIPTIONS_PER_STEP)), -1), TIMEOUT_S)
+    assert not produce(wire.connect(topic), batch_of(topic, [b"a"])).error
+
+
+def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):
+    group, first, second = unique_name("g"), TopicPartition(topic.name, 0), TopicPartition(topic.name, 1)
+    with Consumer(bootstrap_servers=cluster.bootstrap_servers, group_id=group) as consumer:
+        consumer.commit(
+            offsets=[TopicPartition(topic.name, 0, 5), TopicPartition(topic.name, 1, 6)], asynchronous=False
+        )
+        assert [one.offset for one in consumer.committed([first, first, second])] == [5, 5, 6]
+    address = wire.client.call_broker(groups.FIND_GROUP_COORDINATOR, groups.FindGroupCoordinatorRequest(group), 30)
+    request = groups.OffsetFetchRequest(group, [groups.GroupPartition(topic.topic_id, 0)] * 1000)
+    channel: BlockingClient = wire.client.channel(address.host, address.port)
+    assert len(channel.call(groups.OFFSET_FETCH, request, TIMEOUT_S).offsets) == 1
+
+
+# Decompression
+
+
+def compressed(topic: TopicInfo, values: list[bytes], **fields: int) -> Batch:
+    fields.setdefault("attributes", COMPRESSION_CODES["zstd"])
+    return Batch(topic.topic_id, compress(records(values), "zstd"), len(values), **fields)
+
+
+@contextmanager
+def occupied(cluster: InProcessCluster, pool: str, threads: int) -> Iterator[None]:
+    """Blocks threads of a pool in every replica actor."""
+    release = threading.Event()
+    for actor in cluster._replicas.values():
+        for _ in range(threads):
+            getattr(actor.manager.context, pool).submit(release.wait)
+    try:
+        yield
+    finally:
+        release.set()
+
+
+def test_validation_does_not_wait_for_reads(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):
+    with occupied(cluster, "read_pool", READ_THREADS):
+        assert not produce(wire.connect(topic), compressed(topic, [b"a"])).error
+
+
+def test_batches_of_different_requests_are_validated_alternately(cluster, wire, topic: TopicInfo, monkeypatch):
+    validate, order = LogValidator.validate, []
+
+    def record_order(validator: LogValidator, batch: replica.ProduceBatch, *args: object) -> object:
+        order.append(batch.record_count)
+        return validate(validator, batch, *args)
+
+    monkeypatch.setattr(LogValidator, "validate", record_order)
+    connection = wire.connect(topic)
+    partitions = [one for actor in cluster._replicas.values() for one in actor.manager.partitions.values()]
+    with occupied(cluster, "validation_pool", VALIDATION_THREADS - 1):
+        with occupied(cluster, "validation_pool", 1):
+            send(connection, [compressed(topic, [b"a"])] * 10)
+            send(connection, [compressed(topic, [b"a", b"b"])])
+            wait_until(lambda: sum(len(partition.pending) for partition in partitions) == 11, TIMEOUT_S)
+        offsets = [result.base_offset for _ in range(2) for result in receive_results(connection)]
+    assert order.index(2) < 10
+    assert offsets == list(range(11))
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_request_can_decompress_only_a_limited_size(wire: WireClient, topic: TopicInfo, is_valid: bool):
+    bomb = compressed(topic, [bytes(1_000_000)] * 8)
+    bomb.record_count += not is_valid
+    connection = wire.connect(topic)
+    send(connection, [*[bomb] * 20, batch_of(topic, [b"a"])])
+    expected = [None if is_valid else errors.ProtocolError] * 8 + [errors.RecordTooLarge] * 12 + [None]
+    assert [error_of(result) for result in receive_results(connection)] == expected
+
+
+def test_batch_that_conceals_its_compression_is_not_decompressed(wire: WireClient, topic: TopicInfo, monkeypatch):
+    decode, decoded = LogValidator._decode, []
+    monkeypatch.setattr(LogValidator, "_decode", lambda *args: decoded.append(args) or decode(*args))
+    assert (
+        error_of(produce(wire.connect(topic), compressed(topic, [bytes(1000)], attributes=0))) is errors.ProtocolError
+    )
+    assert not decoded
+
+
+# The real clients
+
+
+def test_clients_split_their_requests_for_many_partitions(tmp_path):
+    count = MAX_SHORT_LIST + 50
+    config = {"num.replica.actors": 1, "broker.session.timeout.ms": 10_000}
+    with InProcessCluster(tmp_path, config=config) as cluster:
+        with AdminClient(cluster.bootstrap_servers) as admin:
+            admin.create_topic("t", partitions=count)
+            results = query_offsets(admin._client, [("t", number, -1) for number in range(count)], TIMEOUT_S)
+            assert [result.offset for result in results] == [0] * count
+        with Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
+            producer.produce("t", b"a", partition=count - 1).result(TIMEOUT_S)
+        with Consumer(bootstrap_servers=cluster.bootstrap_servers, auto_offset_reset="earliest") as consumer:
+            consumer.assign([TopicPartition("t", number) for number in range(count)])
+            assert consumer.poll(TIMEOUT_S).value == b"a"
+
+
+def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster):
+    schema = pa.schema([(f"{number:0200}", pa.int8()) for number in range(600)])
+    names = [unique_name("t") for _ in range(3)]
+    with AdminClient(cluster.bootstrap_servers) as admin:
+        admin.create_topics([NewTopic(name, schema=schema) for name in names])
+        assert set(names) <= set(admin.list_topics())
+
+
+def test_producer_splits_highly_compressed_batches_over_requests(cluster: InProcessCluster, wire: WireClient):
+    topic, value = wire.create(unique_name("t"), partitions=100), bytes(900_000)
+    settings = {"compression_type": "zstd", "buffer_memory": 256 << 20, "linger_ms": 5000, "batch_size": 4 << 20}
+    with Producer(bootstrap_servers=cluster.bootstrap_servers, **settings) as producer:
+        futures = [producer.produce(topic.name, value, partition=number % 100) for number in range(200)]
+        assert producer.flush(TIMEOUT_S) == 0
+        for future in futures:
+            future.result(TIMEOUT_S)
