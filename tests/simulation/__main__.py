@@ -1,6 +1,6 @@
-"""Runs simulated schedules: of the metadata quorum, whole coordinators, replicated partitions and consumer groups.
+"""Runs the simulations of Raft, the coordinators, replicated partitions and consumer groups.
 
-The same seed is the same run.
+The same seed always produces the same run.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def _run(seed: int, name: str, trace: bool, kinds: list[str]) -> Result:
 
 
 def results(name: str, seeds: range, jobs: int, trace: bool, kinds: list[str]) -> Iterator[Result]:
-    """Of each seed, in order; by so many processes at once, 0: one a core."""
+    """Yields the result of each seed in order. `jobs` is the number of processes, or 0 for one per core."""
     run = partial(_run, name=name, trace=trace, kinds=kinds)
     if jobs == 1 or len(seeds) == 1:
         yield from map(run, seeds)
@@ -55,7 +55,7 @@ def results(name: str, seeds: range, jobs: int, trace: bool, kinds: list[str]) -
         yield from pool.imap(run, seeds, chunksize=4)
 
 
-def _tell(result: Result, args: argparse.Namespace) -> None:
+def _report(result: Result, args: argparse.Namespace) -> None:
     if args.verbose:
         print("\n".join(result.trace))
     if args.count == 1:
@@ -67,24 +67,24 @@ def _tell(result: Result, args: argparse.Namespace) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("seed", type=int)
-    parser.add_argument("--only", choices=SIMULATIONS, help="this simulation; by default all")
-    parser.add_argument("--count", type=int, default=1, help="so many seeds, from SEED on")
-    parser.add_argument("--jobs", type=int, default=0, help="so many processes at once; by default one a core")
-    parser.add_argument("--faults", default="", help="with --only: these kinds of faults, with commas between")
-    parser.add_argument("--mutant", help="with --only: plant this bug; `?` lists them")
-    parser.add_argument("-v", "--verbose", action="store_true", help="print what happened, event by event")
+    parser.add_argument("--only", choices=SIMULATIONS, help="run only this simulation")
+    parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds to run")
+    parser.add_argument("--jobs", type=int, default=0, help="number of processes (default: one per core)")
+    parser.add_argument("--faults", default="", help="comma-separated kinds of faults (needs --only)")
+    parser.add_argument("--mutant", help="bug to plant, or `?` to list them (needs --only)")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print the trace")
     return parser
 
 
 def main() -> int:
-    """Returns the number of failed runs, at most 1."""
+    """Returns the exit status, which is 1 if any run failed."""
     parser = _parser()
     args = parser.parse_args()
     if not args.only and (args.faults or args.mutant):
-        parser.error("--faults and --mutant need --only: each simulation has its own")
+        parser.error("--faults and --mutant need --only, because each simulation has its own")
     if args.mutant and args.mutant not in MUTANTS[args.only]:
         parser.error(f"the bugs of {args.only} are: {'; '.join(MUTANTS[args.only])}")
-    gc.set_threshold(200_000, 20, 20)  # a run makes many small objects and few cycles
+    gc.set_threshold(200_000, 20, 20)  # A run creates many small objects and few cycles.
     seeds = range(args.seed, args.seed + args.count)
     kinds = [kind for kind in args.faults.split(",") if kind]
     failed = 0
@@ -92,16 +92,16 @@ def main() -> int:
         if args.mutant:
             stack.enter_context(planted(MUTANTS[args.only], args.mutant))
         for name in [args.only] if args.only else SIMULATIONS:
-            began, before = time.monotonic(), failed
+            started, before = time.monotonic(), failed
             for result in results(name, seeds, args.jobs, args.verbose, kinds):
-                _tell(result, args)
+                _report(result, args)
                 failed += bool(result.problem)
             if args.count > 1:
-                rate = args.count / (time.monotonic() - began) * 60
-                print(f"{name}: {args.count} schedules, {failed - before} failed, {rate:.0f} a minute", flush=True)
+                rate = args.count / (time.monotonic() - started) * 60
+                print(f"{name}: {args.count} seeds, {failed - before} failed, {rate:.0f} per minute", flush=True)
     return min(failed, 1)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `-v | head` ends in silence
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `-v | head` must not print a traceback.
     sys.exit(main())

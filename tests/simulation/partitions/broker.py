@@ -21,7 +21,7 @@ from rayqueue.protocol.replica import DataDirectory
 from rayqueue.replication.apis import ReplicaApis
 from rayqueue.replication.context import ReplicaContext
 from rayqueue.replication.replica_manager import ReplicaManager, partition_directory
-from rayqueue.storage.log import QUARANTINE_SUFFIX
+from rayqueue.storage.log import QUARANTINE_SUFFIX, Log
 from tests.simulation.framework import Clock, Trace
 from tests.simulation.partitions.checker import Checker
 from tests.simulation.partitions.coordinator import (
@@ -181,6 +181,7 @@ class ReplicaProcess:
         self._shutdown_state = ShutdownState()
         self._shutdown_file_lock = asyncio.Lock()
         loop.executor_delay_us = self._executor_delay_us
+        broker.files.during_sync = self._during_sync
         loop.after_step = self._check_invariants
         self._main = loop.spawn(self._run())
 
@@ -198,7 +199,7 @@ class ReplicaProcess:
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, DIRECTORY, 0, connector, self._call, self._on_log_failure)
         manager.unclean_start = not state.recovered
-        manager._cleaner.throttle = self._interrupt_cleaner
+        manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
@@ -328,13 +329,20 @@ class ReplicaProcess:
         limit_us = broker.disk_latency_us if is_write else broker.normal_disk_latency_us
         return None if limit_us is None else int(broker.random.random() * limit_us)
 
-    def _interrupt_cleaner(self, size: int) -> None:
-        """Lets the whole simulation continue in the middle of a compaction, where the real cleaner would sleep."""
+    def _maybe_preempt(self, probability: float) -> None:
+        """Lets the rest of the simulation continue in the middle of a function that runs on an executor."""
         broker = self._broker
-        if broker.random.random() < 0.1:
+        if broker.random.random() < probability:
             broker.scheduler.sleep(broker.random.randint(1, 20_000))
             if not self.loop.alive:
                 raise Killed
+
+    def _during_sync(self) -> None:
+        # The simulation has one thread, so the log's lock would not exclude the cleaner or the rebuild of an index.
+        function, broker = self.loop.executing, self._broker
+        needs_lock = broker.checker.compacted or any(replica.damaged for replica in broker.replicas)
+        if getattr(function, "__func__", None) is Log.flush and not needs_lock:
+            self._maybe_preempt(0.2)
 
     def _check_invariants(self) -> None:
         for partition in self.partitions:

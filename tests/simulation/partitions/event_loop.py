@@ -39,6 +39,7 @@ class EventLoop(asyncio.AbstractEventLoop):
     Attributes:
         alive: False after `kill`.
         paused: Whether the process is stopped.
+        executing: The function that an executor is running, unless the loop has run since it started.
         executor_delay_us: Returns the time that a function waits in an executor, or None while the executor hangs.
         after_step: Called after each iteration and each function of an executor.
     """
@@ -46,6 +47,7 @@ class EventLoop(asyncio.AbstractEventLoop):
     def __init__(self, scheduler: Scheduler, random: Random) -> None:
         self.alive = True
         self.paused = False
+        self.executing: Callable[..., Any] | None = None
         self.executor_delay_us: Callable[[Any], int | None] = lambda executor: 0
         self.after_step: Callable[[], None] = lambda: None
         self._scheduler = scheduler
@@ -118,7 +120,7 @@ class EventLoop(asyncio.AbstractEventLoop):
 
     def _iterate(self) -> None:
         ready = self._ready
-        self._iteration_scheduled = True
+        self._iteration_scheduled, self.executing = True, None
         asyncio.events._set_running_loop(self)
         try:
             while ready and self.alive and not self.paused:
@@ -154,6 +156,7 @@ class EventLoop(asyncio.AbstractEventLoop):
             return
         if future.cancelled():
             return
+        self.executing = function
         try:
             complete, outcome = future.set_result, function(*args)
         except Killed:

@@ -278,8 +278,8 @@ class Faults:
         proof = _increase(lambda: files.errors, "writes failed")
         return Injected(f"fill the disk of {victim}", lambda: setattr(files, "full", False), proof)
 
-    def failing_disk(self, victim: Broker) -> Injected | None:
-        """Makes writes and fsyncs fail with EIO."""
+    def failing_disk(self, victim: Broker, rate: float = 0.0) -> Injected | None:
+        """Makes a share of the writes and fsyncs fail with EIO. By default, the share is random."""
         files = victim.files
         if not self._may_lose_records(victim):
             return None
@@ -292,7 +292,7 @@ class Faults:
                 replica.damaged = replica.recovering = True
             return True
 
-        rate = self._random.choice((0.05, 0.3, 1.0))
+        rate = rate or self._random.choice((0.05, 0.3, 1.0))
         files.has_io_error = may_fail
         proof = _increase(lambda: files.errors, "operations failed")
         return Injected(f"fail the disk of {victim}", lambda: setattr(files, "has_io_error", None), proof)
@@ -477,12 +477,16 @@ class Faults:
         return Injected(f"race with a proposal of {leader}", heal, lambda: "completed" if task.done() else "")
 
     def late_proposal(self, victim: Broker) -> Injected | None:
-        """Delays the proposal until the follower has lost power and registered again."""
+        """Delays the proposal until the follower has lost records and has recovered."""
 
         async def script(undo: ExitStack, index: int, follower: Broker, other: Broker) -> None:
             undo.callback(self._network.slow([(victim.broker_id, COORDINATOR)], 300_000))
-            await asyncio.sleep(0.15)
-            if follower.alive and self._try_power_loss(follower):
+            await asyncio.sleep(0.1)
+            if self._random.random() < 0.5 and (failure := self.failing_disk(follower, rate=1.0)):
+                undo.callback(failure.heal)
+                await _until(lambda: follower.replicas[index].damaged)
+                failure.heal()
+            elif follower.alive and self._try_power_loss(follower):
                 follower.start()
 
         return self._during_proposal(victim, script)

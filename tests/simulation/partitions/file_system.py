@@ -92,6 +92,7 @@ class SimulatedFiles:
         errors: The number of operations that have failed.
         frozen: Whether the process was killed during an operation. Its remaining code must not change any file.
         on_rename: Called with the source and the target before a directory is renamed.
+        during_sync: Called before an fsync returns. Data that is appended during the call is not durable.
     """
 
     def __init__(self, random: Random, wall_ms: Callable[[], int]) -> None:
@@ -100,6 +101,7 @@ class SimulatedFiles:
         self.errors = 0
         self.frozen = False
         self.on_rename: Callable[[str, str], None] = lambda source, target: None
+        self.during_sync: Callable[[], None] = lambda: None
         self._random = random
         self._wall_ms = wall_ms
         self._root = Directory()
@@ -229,6 +231,7 @@ class SimulatedFiles:
                 inode.dropped = len(inode.durable), len(inode.data)
             raise self._fail(errno.EIO, file.path)
         inode.write_back()
+        self.during_sync()
 
     def sync_directory(self, path: str) -> None:
         self._before_change()

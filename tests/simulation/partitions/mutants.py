@@ -127,7 +127,10 @@ def hide_damage(self: Partition) -> bool:
 
 def quarantine_without_newer_epoch(self: Partition) -> bool:
     record, broker_id = self.record, self._context.broker_id
-    return record.leader not in (NO_LEADER, broker_id) and broker_id not in record.candidates
+    if record.leader in (NO_LEADER, broker_id) or broker_id in record.candidates:
+        return False
+    self.leader_epoch = -1  # The replica follows again in the same epoch.
+    return True
 
 
 # The controller

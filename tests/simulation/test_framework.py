@@ -1,4 +1,4 @@
-"""The simulator's parts: time, network, disk, clocks, processes and faults do what schedules rely on."""
+"""The simulator's time, network, disks, processes and fault injection."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from random import Random
 from typing import Any
 
 from tests.simulation.framework import Clock, Disk, Injected, Nemesis, Network, Process, Scheduler, Trace, between
+from tests.simulation.partitions.file_system import SimulatedFiles
 
 
 def order_of_ties(seed: int) -> tuple[str, ...]:
-    """Runs three actions of one time, and one before them."""
+    """Returns the order of three simultaneous actions and an earlier one."""
     scheduler = Scheduler(Random(seed))
     seen: list[str] = []
     for name in "abc":
@@ -22,11 +23,11 @@ def order_of_ties(seed: int) -> tuple[str, ...]:
     return tuple(seen)
 
 
-def test_time_passes_in_order_and_ties_are_drawn() -> None:
+def test_actions_run_in_time_order_and_ties_are_random() -> None:
     assert len({order_of_ties(seed) for seed in range(20)}) > 3
 
 
-def test_a_run_ends_when_it_is_done() -> None:
+def test_run_stops_when_its_condition_is_true() -> None:
     scheduler = Scheduler(Random(1))
     for time_us in range(100):
         scheduler.at(time_us, lambda: None)
@@ -34,11 +35,11 @@ def test_a_run_ends_when_it_is_done() -> None:
     assert 10 <= scheduler.steps < 50
 
 
-# --- network ----------------------------------------------------------------------------------------------------------
+# Network
 
 
 def net(seed: int = 1) -> tuple[Scheduler, Network, list[Any]]:
-    """A network with the addresses 1 and 2, and what arrives."""
+    """Returns a network with the addresses 1 and 2, and the list of delivered messages."""
     random = Random(seed)
     scheduler, arrived = Scheduler(random), []
     network = Network(scheduler, random)
@@ -47,7 +48,7 @@ def net(seed: int = 1) -> tuple[Scheduler, Network, list[Any]]:
     return scheduler, network, arrived
 
 
-def test_messages_arrive_and_may_overtake() -> None:
+def test_messages_are_reordered() -> None:
     scheduler, network, arrived = net()
     for number in range(50):
         network.send(1, 2, number)
@@ -56,7 +57,7 @@ def test_messages_arrive_and_may_overtake() -> None:
     assert sorted(numbers) == list(range(50)) and numbers != sorted(numbers)
 
 
-def test_messages_get_lost_and_come_twice_and_late() -> None:
+def test_messages_are_lost_and_duplicated() -> None:
     scheduler, network, arrived = net()
     network.loss, network.duplication = 0.3, 0.3
     for number in range(200):
@@ -68,9 +69,9 @@ def test_messages_get_lost_and_come_twice_and_late() -> None:
     assert soon < len(arrived) == network.delivered == 200 - network.lost + network.duplicated
 
 
-def test_cuts_are_one_way_overlap_and_take_what_is_on_its_way() -> None:
+def test_cuts_are_directed_overlap_and_drop_messages_in_flight() -> None:
     scheduler, network, arrived = net()
-    network.send(1, 2, "on its way")
+    network.send(1, 2, "in flight")
     heal = network.cut([(1, 2)])
     heal_too = network.cut(between([1], [2]))
     network.send(1, 2, "lost")
@@ -84,7 +85,7 @@ def test_cuts_are_one_way_overlap_and_take_what_is_on_its_way() -> None:
     assert arrived[1:] == [(2, "healed")]
 
 
-def test_slow_links_are_slow() -> None:
+def test_slow_link_delays_messages() -> None:
     scheduler, network, arrived = net()
     heal = network.slow([(1, 2)], 50_000)
     network.send(1, 2, "slow")
@@ -96,11 +97,11 @@ def test_slow_links_are_slow() -> None:
     assert arrived == [(2, "fast"), (2, "slow")]
 
 
-# --- disk -------------------------------------------------------------------------------------------------------------
+# Disk
 
 
 class Letters:
-    """A store of two files: what is written in upper case goes to one, the rest to the other."""
+    """A store with one file for uppercase text and one for lowercase text."""
 
     def __init__(self) -> None:
         self.files: dict[bool, str] = {True: "", False: ""}
@@ -116,14 +117,19 @@ class Letters:
 
 
 def disk(seed: int = 1) -> tuple[Scheduler, Letters, Disk, list[Any]]:
-    """A disk, and what it has said."""
+    """Returns a disk and the list of its notifications."""
     random = Random(seed)
-    scheduler, store, said = Scheduler(random), Letters(), []
-    return scheduler, store, Disk(scheduler, random, store, said.append, lambda: said.append("failed")), said
+    scheduler, store, notifications = Scheduler(random), Letters(), []
+    return (
+        scheduler,
+        store,
+        Disk(scheduler, random, store, notifications.append, lambda: notifications.append("failed")),
+        notifications,
+    )
 
 
-def test_what_is_synced_is_durable_in_groups() -> None:
-    scheduler, store, d, said = disk()
+def test_sync_makes_writes_durable_in_groups() -> None:
+    scheduler, store, d, notifications = disk()
     d.latency_us_min = d.latency_us_max
     d.write(1, "ab")
     d.sync()
@@ -132,62 +138,83 @@ def test_what_is_synced_is_durable_in_groups() -> None:
     d.sync()
     assert store.files[False] == ""
     scheduler.run(d.latency_us_max)
-    assert store.files[False] == "ab" and said == [1]
+    assert store.files[False] == "ab" and notifications == [1]
     scheduler.run(3 * d.latency_us_max)
-    assert store.files[False] == "abcdef" and said == [1, 3] and d.syncs == 2
+    assert store.files[False] == "abcdef" and notifications == [1, 3] and d.syncs == 2
     d.sync()
-    assert d.syncs == 2, "nothing was written"
+    assert d.syncs == 2
 
 
-def test_a_crash_keeps_a_beginning_of_each_file() -> None:
+def test_power_loss_keeps_a_prefix_of_each_file() -> None:
     kept = set()
     for seed in range(200):
-        scheduler, store, d, said = disk(seed)
+        scheduler, store, d, notifications = disk(seed)
         for number, text in enumerate(("abc", "XYZ", "def", "UVW")):
             d.write(number, text)
         d.sync()
         d.crash()
         scheduler.run(10_000)
-        assert said == [] and "abcdef".startswith(store.files[False]) and "XYZUVW".startswith(store.files[True])
+        assert (
+            notifications == [] and "abcdef".startswith(store.files[False]) and "XYZUVW".startswith(store.files[True])
+        )
         kept.add((store.files[False], store.files[True]))
     assert {("abcdef", ""), ("", "XYZUVW"), ("abcdef", "XYZUVW"), ("", "")} <= kept
     assert any(low in ("ab", "abcd") for low, _ in kept), "torn in the middle of a write"
 
 
-def test_a_killed_process_leaves_all_to_the_page_cache() -> None:
-    scheduler, store, d, said = disk()
+def test_kill_loses_no_write() -> None:
+    scheduler, store, d, notifications = disk()
     d.write(1, "abc")
     d.sync()
     d.write(2, "def")
     d.kill()
     scheduler.run(10_000)
-    assert store.files[False] == "abcdef" and said == []
+    assert store.files[False] == "abcdef" and notifications == []
 
 
-def test_a_failed_sync_is_said_once_and_writes_nothing() -> None:
-    scheduler, store, d, said = disk()
+def test_failed_sync_is_reported_once_and_writes_nothing() -> None:
+    scheduler, store, d, notifications = disk()
     d.fails = True
     d.write(1, "abc")
     d.sync()
     scheduler.run(10_000)
-    assert said == ["failed"] and store.files[False] == ""
+    assert notifications == ["failed"] and store.files[False] == ""
 
 
-def test_a_slow_disk_is_slow() -> None:
-    scheduler, _, d, said = disk()
+def test_slow_disk_delays_syncs() -> None:
+    scheduler, _, d, notifications = disk()
     d.extra_us = 100_000
     d.write(1, "abc")
     d.sync()
     scheduler.run(99_999)
-    assert said == [] and d.slow_syncs == 1
+    assert notifications == [] and d.slow_syncs == 1
     scheduler.run(110_000)
-    assert said == [1]
+    assert notifications == [1]
 
 
-# --- clocks and processes ---------------------------------------------------------------------------------------------
+def test_power_loss_keeps_synced_data_and_can_lose_everything_else() -> None:
+    contents, listings = set(), set()
+    for seed in range(100):
+        files = SimulatedFiles(Random(seed), lambda: 0)
+        files.format("/data")
+        file = files.open_append("/data/synced")
+        files.append(file, [b"old"], 3)
+        files.sync(file)
+        files.sync_directory("/data")
+        files.append(file, [b"new"], 3)
+        files.sync(files.open_append("/data/unsynced name"))
+        files.lose_power()
+        contents.add(files.read("/data/synced"))
+        listings.add(len(files.list_directory("/data")))
+    assert all(content.startswith(b"old") for content in contents)
+    assert {b"old", b"oldn", b"oldnew"} <= contents and any(0 in content for content in contents)
+    assert listings == {1, 2}
 
 
-def test_boot_time_runs_and_wall_time_is_set() -> None:
+# Clocks and processes
+
+
+def test_clocks_drift_and_step() -> None:
     scheduler = Scheduler(Random(1))
     clock = Clock(scheduler, rate=1.02, offset_ms=500, wall_offset_ms=1_000_000)
     scheduler.run(10_000_000)
@@ -203,7 +230,7 @@ def test_boot_time_runs_and_wall_time_is_set() -> None:
 
 
 class Alarm:
-    """A machine that wants to be woken every 100 ms."""
+    """A state machine with a deadline every 100 ms."""
 
     def __init__(self) -> None:
         self.at_ms = 100
@@ -220,7 +247,7 @@ class Alarm:
 
 
 def process() -> tuple[Scheduler, Alarm, Process, list[Any]]:
-    """A process with an alarm in it, and the effects it has performed."""
+    """Returns a process that drives an `Alarm`, and the list of performed effects."""
     scheduler, alarm, performed = Scheduler(Random(1)), Alarm(), []
     return (
         scheduler,
@@ -230,7 +257,7 @@ def process() -> tuple[Scheduler, Alarm, Process, list[Any]]:
     )
 
 
-def test_a_process_wakes_at_its_deadlines() -> None:
+def test_process_wakes_at_its_deadlines() -> None:
     scheduler, alarm, running, performed = process()
     running.post("start")
     scheduler.run(350_000)
@@ -251,7 +278,7 @@ def test_events_wait_while_a_process_is_stopped() -> None:
     assert alarm.events[-1] == ("tick", 350)
 
 
-def test_a_dead_process_does_nothing() -> None:
+def test_killed_process_handles_no_events() -> None:
     scheduler, alarm, running, _ = process()
     running.post("start")
     running.end()
@@ -260,7 +287,7 @@ def test_a_dead_process_does_nothing() -> None:
     assert alarm.events == [("start", 0)]
 
 
-def test_effects_may_post_events_which_come_after() -> None:
+def test_effects_can_post_events() -> None:
     scheduler, alarm, running, _ = process()
     looping = Process(
         scheduler,
@@ -274,18 +301,18 @@ def test_effects_may_post_events_which_come_after() -> None:
     assert [event for event, _ in alarm.events] == ["start", "more", "more"] and running.alive
 
 
-# --- faults -----------------------------------------------------------------------------------------------------------
+# Faults
 
 
-def test_the_nemesis_proves_what_it_did_and_heals_all() -> None:
+def test_nemesis_records_effective_faults_and_heals_all() -> None:
     random = Random(3)
     scheduler = Scheduler(random)
     trace = Trace(scheduler, on=True)
-    there: list[str] = []
+    active: list[str] = []
 
     def hurt() -> Injected:
-        there.append("hurt")
-        return Injected("hurt", there.pop, lambda: "it hurt")
+        active.append("hurt")
+        return Injected("hurt", active.pop, lambda: "it hurt")
 
     def nothing() -> Injected:
         return Injected("nothing", lambda: None, lambda: "")
@@ -294,7 +321,7 @@ def test_the_nemesis_proves_what_it_did_and_heals_all() -> None:
     nemesis.start()
     scheduler.run(100_000)
     nemesis.heal()
-    assert there == [] and len(nemesis.in_effect) > 10 and set(nemesis.in_effect) == {"hurt: it hurt"}
+    assert active == [] and len(nemesis.in_effect) > 10 and set(nemesis.in_effect) == {"hurt: it hurt"}
     text = "\n".join(trace.lines)
     for line in ("no fault", "never: not possible now", "healed: nothing (without effect)", "hurt: hurt"):
         assert line in text
@@ -303,7 +330,7 @@ def test_the_nemesis_proves_what_it_did_and_heals_all() -> None:
     assert nemesis.draws == draws and faults > 0
 
 
-def test_a_trace_costs_nothing_when_nobody_reads() -> None:
+def test_disabled_trace_keeps_no_lines() -> None:
     trace = Trace(Scheduler(Random(1)), on=False)
     trace.add("somewhere", "something")
     assert trace.lines == []
