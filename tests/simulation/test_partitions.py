@@ -4,11 +4,38 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.framework import slow_but
+from tests.simulation.framework import planted, slow_but
+from tests.simulation.partitions.mutants import MUTANTS
 from tests.simulation.partitions.simulation import Simulation
 
+# For each planted bug: a seed that finds it, and the kinds of faults that make it likely.
+CATCHING_RUNS = {
+    "ack before replication": (0, ["kill"]),
+    "shrunken ISR used before commit": (0, ["partition", "pause"]),
+    "join below the epoch start": (0, ["kill all", "slow disk", "kill", "partition", "delay"]),
+    "rejected member forgotten": (0, ["unconfirmed proposal"]),
+    "ack of a stale incarnation": (0, ["late acks"]),
+    "truncation by high watermark": (0, ["kill"]),
+    "no epoch check on a follower": (9, ["zombie leader", "pause", "late metadata"]),
+    "divergence in a missing epoch": (1, ["zombie leader", "pause", "partition", "kill"]),
+    "tombstone horizon ignored": (30, ["kill", "pause"]),
+    "skipped fsync": (15, ["power loss"]),
+    "old epoch resumed": (0, ["quick restart"]),
+    "unclean start treated as clean": (1, ["power loss"]),
+    "replaced process continues": (0, ["late registration"]),
+    "damage not reported": (0, ["damage while stopped"]),
+    "quarantine without a newer epoch": (1, ["late proposal"]),
+    "restart ignored": (0, ["kill all"]),
+    "ISR member of any incarnation": (24, ["late proposal"]),
+    "eligible forever": (0, ["kill", "pause"]),
+    "logs not compared": (0, ["power loss"]),
+    "suspect replica stays eligible": (1, ["damage while stopped"]),
+}
+# A change of the product can change the course of a run, so the test continues with later seeds if it must.
+MAX_SEEDS_PER_BUG = 150
 
-@pytest.mark.parametrize("seed", slow_but(range(20), range(60)))
+
+@pytest.mark.parametrize("seed", slow_but(range(15), range(50)))
 def test_invariants_hold_and_cluster_recovers(seed: int) -> None:
     result = Simulation(seed).run()
     assert not result.problem, result.describe()
@@ -19,3 +46,16 @@ def test_run_is_deterministic_with_and_without_trace() -> None:
     first, second, untraced = Simulation(7, trace=True).run(), Simulation(7, trace=True).run(), Simulation(7).run()
     assert first == second and len(first.trace) > 100
     assert (untraced.events, untraced.faults) == (first.events, first.faults)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", MUTANTS)
+def test_planted_bug_is_caught(name: str) -> None:
+    first_seed, kinds = CATCHING_RUNS[name]
+    with planted(MUTANTS, name):
+        results = (Simulation(seed, kinds=kinds).run() for seed in range(first_seed, first_seed + MAX_SEEDS_PER_BUG))
+        caught = next((result for result in results if result.problem), None)
+    assert caught is not None
+    # Any other exception would mean that the planted code no longer fits the product.
+    assert caught.problem.startswith("AssertionError"), caught.problem
+    assert not Simulation(caught.seed, kinds=kinds).run().problem

@@ -12,10 +12,15 @@ from contextlib import ExitStack
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.controller import ElectLeadersRequest, Reassignment, ReassignPartitionsRequest
+from rayqueue.protocol.controller import (
+    AlterConfigRequest,
+    ElectLeadersRequest,
+    Reassignment,
+    ReassignPartitionsRequest,
+)
 from rayqueue.protocol.replica import DELETE_RECORDS, DeleteRecordsQuery, DeleteRecordsRequest
 from tests.simulation.framework import Injected, between
-from tests.simulation.partitions.broker import MAX_STARTUP_US, Broker, log_directory
+from tests.simulation.partitions.broker import MAX_STARTUP_US, TOPIC, Broker, log_directory
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
 from tests.simulation.partitions.file_system import File
 from tests.simulation.partitions.world import REPLICATION_FACTOR, World
@@ -43,6 +48,7 @@ KINDS = (
     "damage while stopped",
     "clock step",
     "delete records",
+    "settings change",
     "reassignment",
     "preferred election",
     "unclean election",
@@ -363,6 +369,14 @@ class Faults:
         proof = _increase(lambda: sum(record.partition_epoch for record in self._coordinator.partitions), "changes")
         self._coordinator.call(request)
         return Injected(text, _nothing, proof)
+
+    def settings_change(self, victim: Broker) -> Injected:
+        settings = self._random.choice(
+            ({"min.insync.replicas": "3"}, {"min.insync.replicas": "2"}, {"segment.bytes": "2000"}, {"flush.ms": "20"})
+        )
+        proof = _increase(lambda: self._coordinator.commits, "commits")
+        self._coordinator.call(AlterConfigRequest(TOPIC, settings))
+        return Injected(f"set {settings}", _nothing, proof)
 
     def reassignment(self, victim: Broker) -> Injected:
         record = self._random.choice(self._coordinator.partitions)
