@@ -143,7 +143,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         files: The file system for the metadata log.
 
     Attributes:
-        standing: "active", "standby", "empty" if it belongs to no cluster yet, or "" while that is unknown.
+        quorum_role: "active", "standby", "empty" if it belongs to no cluster yet, or "" while that is unknown.
         cluster_id: The id of its cluster, or "" while that is unknown.
         addresses: The addresses of all known coordinators by id. Only the event loop may use them.
         node: The state machine, while the metadata log is open. Only the event loop may use it.
@@ -158,7 +158,7 @@ class Coordinator(Actor[CoordinatorOptions]):
     ) -> None:
         # The single disk thread keeps the operations on the directory in order.
         super().__init__("coordinator", options, options.coordinator_id, disk_threads=1, **keywords)
-        self.standing = ""
+        self.quorum_role = ""
         self.cluster_id = options.cluster_id
         self.addresses = dict(options.peers)
         self.node: CoordinatorNode | None = None
@@ -194,7 +194,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     def report(self) -> ProcessReport:
         report = super().report()
-        report.standing = self.standing
+        report.quorum_role = self.quorum_role
         return report
 
     def stop(self) -> None:
@@ -230,7 +230,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         """
 
         def join_cluster() -> None:
-            if self.standing == "empty" and not self._creates_cluster:
+            if self.quorum_role == "empty" and not self._creates_cluster:
                 self._update_addresses(addresses)
                 self._set_cluster_id(cluster_id)
                 self._disk_work.set()
@@ -300,7 +300,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             storage = await self.run_blocking(self._directory.open_log, self._creates_cluster)
             if self.cluster_id or not storage.empty:
                 break
-            self._set_standing("empty")
+            self._set_quorum_role("empty")
             await self._disk_work.wait()
         config = self.options.config
         session_ms = config.broker_session_timeout_ms
@@ -332,7 +332,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 await self.run_blocking(directory.save_addresses, self._committed_addresses)
 
     def _close_node(self, error: RayQueueError) -> None:
-        self.node, self._membership, self.standing = None, None, ""
+        self.node, self._membership, self.quorum_role = None, None, ""
         self._events, self._writes = [], []
         self._publisher.set_epoch(rpc.NOT_ACTIVE)
         self._transport.retain(())
@@ -442,7 +442,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             case effects.Activated():
                 log.info("Became the active coordinator in epoch %d, at metadata index %d", effect.epoch, effect.end)
                 self._publisher.set_epoch(effect.epoch)
-                self._set_standing("active")
+                self._set_quorum_role("active")
             case raft.StepDown():
                 log.warning("Stepped down as the active coordinator of epoch %d: %s", effect.epoch, effect.reason)
                 self._publisher.set_epoch(rpc.NOT_ACTIVE)
@@ -450,10 +450,10 @@ class Coordinator(Actor[CoordinatorOptions]):
             case raft.LeaderKnown():
                 log.info("The leader of coordinator epoch %d is %s", effect.epoch, effect.leader or "unknown")
                 if effect.leader not in (None, node.raft.me):
-                    self._set_standing("standby")
+                    self._set_quorum_role("standby")
             case effects.Halted():
                 # Reopening the log would fail in the same way, and would disrupt the quorum each time.
-                self.standing = "standby"
+                self.quorum_role = "standby"
                 self.halt(effect.error)
             case LogMessage():
                 log.log(effect.level, "%s", effect.message)
@@ -478,9 +478,9 @@ class Coordinator(Actor[CoordinatorOptions]):
         self.addresses.update(addresses)
         self.addresses[self.options.coordinator_id] = self.options.advertised_host, self.port
 
-    def _set_standing(self, standing: str) -> None:
+    def _set_quorum_role(self, quorum_role: str) -> None:
         if not self.stopping:
-            self.standing = standing
+            self.quorum_role = quorum_role
             self.set_running()
 
     def _wait_for_quorum(self, node: CoordinatorNode) -> None:
@@ -489,7 +489,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             reason = f"No majority of the coordinators {voters} is reachable. Start the nodes that hold their data."
         else:
             reason = "This coordinator has not been added to the quorum yet."
-        self.standing = "standby"
+        self.quorum_role = "standby"
         self.set_waiting(BrokerNotAvailable(reason), logging.INFO)
 
     # Registration

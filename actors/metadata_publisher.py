@@ -185,8 +185,8 @@ class MetadataPublisher:
                     "already loaded. It was replaced with an older copy. Restore the newer copy."
                 )
             self._update_session(subscriber)
-        is_news = self._is_active_for(request) and request.coordinator_epoch != self._epoch
-        if is_new or is_news or self._has_records(subscriber):
+        epoch_changed = self._is_active_for(request) and request.coordinator_epoch != self._epoch
+        if is_new or epoch_changed or self._has_records(subscriber):
             self._respond(connection, subscriber)
 
     def _is_active_for(self, request: HeartbeatRequest) -> bool:

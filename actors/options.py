@@ -150,7 +150,7 @@ class ProcessReport(msgspec.Struct):
         state: "starting", "waiting", "running" or "failed".
         problem: Why the actor is not running, or a problem that it has although it is running.
         error: The code of the error that corresponds to `problem`, or 0.
-        standing: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
+        quorum_role: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
         slot: The slot that a replica actor serves, or -1.
     """
 
@@ -166,7 +166,7 @@ class ProcessReport(msgspec.Struct):
     directory: str = ""
     log_file: str = ""
     started_ms: int = 0
-    standing: str = ""
+    quorum_role: str = ""
     slot: int = -1
 
 

@@ -47,8 +47,8 @@ class ShutdownState(msgspec.Struct, frozen=True):
         boot_id: The kernel's boot id, or "" if this system has none.
         device: The device of the broker's directory.
         stopped: Whether the process has flushed and closed all logs.
-        unclean: Whether bytes may have been lost and the controller does not know of it yet.
-        recovered: Whether every log has been opened since the last loss, so that no torn tail is expected any more.
+        unclean: Whether bytes may have been lost since all logs were last open. Recovery then accepts torn tails, and
+            the controller does not assume that the logs are complete.
         incarnation: The last incarnation that the controller accepted. If the controller knows another one, the
             directory is an older copy (KIP-966).
     """
@@ -57,14 +57,13 @@ class ShutdownState(msgspec.Struct, frozen=True):
     device: int = 0
     stopped: bool = False
     unclean: bool = True
-    recovered: bool = False
     incarnation: str = ""
 
     def restarted(self, boot_id: str, device: int) -> ShutdownState:
         """Returns the state of a new process that finds this one."""
         same_page_cache = bool(boot_id) and (boot_id, device) == (self.boot_id, self.device)
         unclean = self.unclean or not (self.stopped or same_page_cache)
-        return ShutdownState(boot_id, device, False, unclean, self.recovered and not unclean, self.incarnation)
+        return ShutdownState(boot_id, device, False, unclean, self.incarnation)
 
 
 def shutdown_file(options: BrokerOptions, slot: int) -> Path:
@@ -109,7 +108,7 @@ class PartitionReplica(BrokerActor):
         manager = self.manager = ReplicaManager(
             context, str(options.directory), self.slot, self.connector, self.coordinator.call, self._on_log_failure
         )
-        manager.unclean_start = not state.recovered
+        manager.unclean_start = state.unclean
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
@@ -125,7 +124,7 @@ class PartitionReplica(BrokerActor):
             previous_incarnation=state.incarnation,
         )
         await self.register(REGISTER_REPLICA_ACTOR, registration)
-        self._update_shutdown_state(unclean=False, incarnation=self.incarnation)
+        self._update_shutdown_state(incarnation=self.incarnation)
         await self.retry(lambda: self.run_blocking(self._lock_pool))
         self._serving = True
         self.on_metadata(self.metadata.state, [], self.metadata.index, True)
@@ -146,7 +145,7 @@ class PartitionReplica(BrokerActor):
         self.set_running()
         if manager.unclean_start and all(partition.log is not None for partition in manager.partitions.values()):
             manager.unclean_start = False
-            self._update_shutdown_state(recovered=True)
+            self._update_shutdown_state(unclean=False)
 
     def report(self) -> ProcessReport:
         report = super().report()
@@ -158,7 +157,7 @@ class PartitionReplica(BrokerActor):
 
     async def close(self) -> None:
         if self.manager is not None and await self.manager.close():
-            await self._update_shutdown_state(stopped=True, recovered=True)
+            await self._update_shutdown_state(stopped=True, unclean=False)
         if self._pool_lock is not None:
             os.close(self._pool_lock)
 

@@ -214,8 +214,8 @@ def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
     while True:
         coordinators = _existing_coordinators(name, first)
         reports = ray_actors.reports(coordinators)
-        standings = {report.standing for report in reports.values()}
-        if "active" in standings or (is_new and standings == {"empty"}):
+        quorum_roles = {report.quorum_role for report in reports.values()}
+        if "active" in quorum_roles or (is_new and quorum_roles == {"empty"}):
             return
         # If all coordinators have moved, they cannot find each other. The call is repeated, because a coordinator can
         # restart, or read an older address from its log.

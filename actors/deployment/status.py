@@ -133,7 +133,7 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool) 
         log_file=report.log_file,
         started_ms=report.started_ms,
         coordinator_id=name.member_id if is_coordinator else -1,
-        standing=report.standing,
+        standing=report.quorum_role,
     )
 
 

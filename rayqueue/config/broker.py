@@ -171,8 +171,8 @@ BROKER_SETTINGS = table(
         "log.io.timeout.ms",
         15_000,
         integer(100),
-        "Time that an fsync or another background disk operation may take before the leader hands the partition to "
-        "another in-sync replica, in milliseconds.",
+        "Time that an fsync, a read or another background disk operation may take, in milliseconds. After this time, "
+        "the replica leaves the ISR, and another in-sync replica takes over if it was the leader.",
     ),
     Setting(
         "replica.fetch.backoff.ms",

@@ -272,7 +272,9 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
     """Registers a replica actor, and applies the rules for a clean or an unclean restart to its replicas.
 
     The restart is unclean if the actor reports that unsynced data may be lost, or if its directory was not last used by
-    the registered incarnation (KIP-966).
+    the registered incarnation (KIP-966). This also applies with `flush.messages=1`. Recovery cannot distinguish a
+    corrupt batch near the end of a log from a torn tail, so the log may have become shorter than those of the other
+    replicas.
 
     Raises:
         ProcessReplaced: A newer process has registered.
@@ -290,12 +292,10 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
     previous = state.incarnation_of(key)
     if previous == request.incarnation:
         return _registered([])
-    is_same_directory = previous in ("", request.previous_incarnation)
+    is_clean = not request.unclean and previous in ("", request.previous_incarnation)
+    rule = partitions.on_clean_restart if is_clean else partitions.on_unclean_restart
     records: list[Record] = [ReplicaActorRecord(*key, request.incarnation, request.host, request.port)]
-    for topic, partition in state.partitions_on(*key):
-        # With flush.messages=1, every acknowledged record is durable and survives an unclean shutdown.
-        is_clean = is_same_directory and (not request.unclean or state.configs(topic)["flush.messages"] == "1")
-        rule = partitions.on_clean_restart if is_clean else partitions.on_unclean_restart
+    for _, partition in state.partitions_on(*key):
         if record := rule(state, partition, request.broker_id):
             records.append(record)
     return _registered(records)

@@ -49,7 +49,7 @@ def format_addresses(addresses: list[tuple[str, int]]) -> str:
 
 
 @lru_cache(maxsize=1024)
-def may_be_here(host: str) -> bool:
+def may_be_local_host(host: str) -> bool:
     """Returns whether `host` is an address or the name of this machine. Other names are not resolved."""
     try:
         family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET

@@ -352,8 +352,10 @@ class MeasureQuery(msgspec.Struct, array_like=True):
 
 
 class MeasureRequest(msgspec.Struct, array_like=True):
-    """Attributes:
-    splits: The approximate number of split points that are wanted for each query.
+    """Requests the number of records and bytes in ranges of offsets.
+
+    Attributes:
+        splits: The approximate number of split points that are wanted for each query.
     """
 
     queries: ShortList[MeasureQuery]
@@ -429,9 +431,11 @@ class FindWrittenRequest(msgspec.Struct, array_like=True):
 
 
 class WrittenResult(msgspec.Struct, array_like=True):
-    """Attributes:
-    intervals: Ascending ranges of committed offsets. The end of each range is exclusive.
-    next_offset: The offset at which the client must continue the search, or -1 if the search is complete.
+    """The offsets that the requested producers have written.
+
+    Attributes:
+        intervals: Ascending ranges of committed offsets. The end of each range is exclusive.
+        next_offset: The offset at which the client must continue the search, or -1 if the search is complete.
     """
 
     intervals: list[tuple[int, int]] = []

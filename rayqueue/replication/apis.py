@@ -287,8 +287,8 @@ def _measure_range(
     end = min(query.end, high_watermark)
     if start >= end:
         return rpc.MeasureResult([start], [0], [0])
-    marks = log.measure(start, end, splits)
-    return rpc.MeasureResult(marks.offsets, marks.records, marks.sizes, _column_widths(log, start, high_watermark))
+    points = log.measure(start, end, splits)
+    return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, high_watermark))
 
 
 def _column_widths(log: Log, offset: int, high_watermark: int) -> list[float]:

@@ -69,7 +69,7 @@ class Subscription(ABC):
     def close(self, error: RayQueueError | None = None) -> None:
         """Ends the subscription, and reports the error to the reader if there is one."""
         if self.active:
-            self.active = False
+            self.active, self.from_disk = False, None
             del self.session.subscriptions[self.id]
             self.detach()
             if error is not None:
@@ -230,7 +230,8 @@ class FetchSession(Generic[S]):
         max_bytes = min(self._credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
         try:
             if subscription.active and max_bytes > 0:
-                subscription.from_disk = await subscription.read(max_bytes)
+                batches = await subscription.read(max_bytes)
+                subscription.from_disk = batches if subscription.active else None
         except RayQueueError as error:
             subscription.close(error)
         self._reading = None

@@ -67,17 +67,18 @@ from rayqueue.replication.controller_channel import ControllerChannel
 from rayqueue.replication.isr import UNKNOWN_OFFSET, FollowerState, FollowerSubscription, IsrTracker
 from rayqueue.replication.log_validator import LogValidator, ValidatedBatch
 from rayqueue.replication.producer_state import ProducerStateManager
+from rayqueue.storage.checkpoint import ANY_OFFSET
 from rayqueue.storage.cleaner import KeyColumns
 from rayqueue.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
-from rayqueue.storage.segment import LogSlice
+from rayqueue.storage.segment import NEVER_MS, LogSlice
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+F = TypeVar("F", bound="asyncio.Future[Any]")
 
 NO_EPOCH = -1
 ACKS_ALL = -1
-NEVER_MS = 2**62  # Settings use values from here on for "no limit".
 
 # The limit for the recent batches that all partitions of a process keep in memory until they are committed.
 MAX_CACHED_BYTES = 64 << 20
@@ -242,7 +243,8 @@ class Partition:
         # replaced, `_busy` also defers changes of the role.
         self._log_lock = asyncio.Lock()
         self._busy = False
-        self._disk_operation_started_s: float | None = None
+        # The operations that have exceeded `log.io.timeout.ms` and are still running.
+        self._overdue_operations: set[asyncio.Future[Any]] = set()
 
         # The log is as durable as the topic requires below `_durable_offset`. That means written, and also flushed
         # if `flush.messages` has made a flush due up to `_required_flush_offset`.
@@ -269,10 +271,6 @@ class Partition:
         self._fetch_failures = 0
         self._fetch_failing_since_s = 0.0
         self._fetch_error = ""
-        # The lowest tombstone horizon of the leaders from which this process has copied batches since it emptied the
-        # log. Tombstones below it are not needed. The log's own horizon does not show that, because a later leader
-        # may not have compacted yet and may have sent the deleted values.
-        self._source_horizon = 0
 
         self._quarantine_attempts = 0
         self._quarantine_may_exist = True
@@ -304,6 +302,8 @@ class Partition:
             return f"{self.suspect} The replica will copy the partition again from another leader."
         if self._open_error is not None:
             return str(self._open_error)
+        if self._overdue_operations:
+            return "A disk operation has been running for longer than log.io.timeout.ms. Check the broker's disk."
         failing_s = self._context.loop.time() - self._fetch_failing_since_s
         return self._fetch_error if self._fetch_failures and failing_s >= FETCH_ERROR_REPORT_DELAY_S else ""
 
@@ -576,17 +576,20 @@ class Partition:
         if self._awaiting_commit or self._awaiting_flush:
             error = RequestTimeout(f"The records for partition {self} were not committed in time, but may be later.")
             self._fail_acks(error, lambda _, request: now_s >= request.deadline_s)
-        started_s = self._disk_operation_started_s
-        if started_s is not None and now_s - started_s >= self._context.config.log_io_timeout_ms / 1000:
-            self._cannot_write()
-        has_waiting_requests = bool(self._awaiting_commit or self._awaiting_flush)
-        return has_waiting_requests or started_s is not None or not leader.is_settled(log.end_offset, now_s)
+        return bool(self._awaiting_commit or self._awaiting_flush) or not leader.is_settled(log.end_offset, now_s)
 
     def _wake_followers(self) -> None:
         if self.leader is not None:
             for follower in self.leader.followers.values():
                 if follower.subscription is not None:
                     follower.subscription.wake()
+
+    def tombstone_limit(self) -> int:
+        """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""
+        since_s = self._context.loop.time() - self._context.config.replica_lag_time_max_ms / 1000
+        followers = () if self.leader is None else self.leader.followers.values()
+        copying = [one.end_offset for one in followers if one.subscription and one.last_contact_s >= since_s]
+        return min([self.high_watermark, *copying])
 
     # Serving consumers
 
@@ -612,12 +615,13 @@ class Partition:
         Raises:
             NotLeaderOrFollower: The leadership has ended, so the result may stem from a log that was truncated since.
             CorruptRecord: The only copy of the log is corrupt.
+            RequestTimeout: The read did not finish within `log.io.timeout.ms`.
         """
         leader, log = self.leader, self.log
         if leader is None or log is None:
             raise self.not_leader_error()
         try:
-            result = await self._context.loop.run_in_executor(self._context.read_pool, read, log)
+            result = await self._read_from_disk(read, log)
         except RayQueueError as error:
             if self.leader is not leader:
                 raise self.not_leader_error() from error
@@ -636,7 +640,7 @@ class Partition:
     def _start_following(self) -> None:
         """Subscribes to the leader from the current end of the log."""
         self._stop_fetching()
-        if not self._following or self._busy:
+        if not self._following or self._busy or self._overdue_operations:
             return
         leader = self._endpoints.get(self.record.leader)
         if leader is None:
@@ -681,13 +685,13 @@ class Partition:
         """Appends the batches that the leader has sent, and adopts its watermarks."""
         log = self.log
         assert log is not None and self._following
-        if part.tombstone_horizon > max(log.end_offset, self._source_horizon):
-            # The leader has removed tombstones that this replica never received. Their keys would survive here.
+        horizons = part.tombstone_horizon, log.tombstone_horizon
+        if horizons[0] != horizons[1] and log.end_offset < max(horizons):
+            # A log that ends below a tombstone horizon must be copied in one piece from logs with that horizon. It
+            # could otherwise receive a record but never the tombstone that deletes it.
             self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
             return
         if batches:
-            if part.tombstone_horizon < self._source_horizon:
-                self._source_horizon = part.tombstone_horizon
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
                 # The leader's log starts inside this batch, but a log stores only whole batches.
@@ -706,7 +710,7 @@ class Partition:
         self._advance_as_follower(log)
 
     def _append_replicated(self, log: Log, batches: list[LogBatch]) -> None:
-        offset, epoch = log.end_offset, log.leader_epochs[-1][0] if log.leader_epochs else NO_EPOCH
+        offset, epoch = log.end_offset, _last_epoch(log)
         for batch in batches:
             header = batch.header
             if header.base_offset != offset or not epoch <= header.leader_epoch <= self.leader_epoch:
@@ -786,6 +790,8 @@ class Partition:
             self._start_following()
         elif isinstance(failure, (CorruptRecord, CorruptLog)):
             self._become_suspect(str(failure), log.end_offset - 1)
+        elif log.failed:
+            self._log_failed(failure)
         elif self._following:
             self._follower_write_failed(log, failure)
         self._apply_metadata()
@@ -803,13 +809,12 @@ class Partition:
         start_offset: int,
         producers: bytes = b"",
         batches: list[LogBatch] | None = None,
-        tombstone_horizon: int = 0,
+        tombstone_horizon: int | None = None,
     ) -> None:
         """Empties the log. `producers` holds the states below the new start, and `batches` are appended afterwards."""
         states = ProducerStateManager(producers)
         await self._on_disk(log.reset, start_offset, tombstone_horizon)
         self.producers = states
-        self._source_horizon = max(self._source_horizon, tombstone_horizon)
         self._adopt_offsets(log, start_offset)
         await self._save_producers(log, start_offset, durable=True)
         if batches:
@@ -859,7 +864,7 @@ class Partition:
             try:
                 log.write_index()
             except StorageError as error:
-                self.disk_error(log, "write the index", error)
+                self.handle_disk_error(log, "write the index", error)
 
     async def _after_roll(self, log: Log) -> None:
         async with self._log_lock:
@@ -873,7 +878,7 @@ class Partition:
             try:
                 await self._on_disk(log.write_snapshot, offset, self.producers.snapshot(offset), durable)
             except StorageError as error:  # A full disk must not stop retention. The index is the fallback.
-                self.disk_error(log, "write a producer snapshot", error)
+                self.handle_disk_error(log, "write a producer snapshot", error)
 
     def _schedule_flush(self) -> None:
         if self._flush_timer is not None:
@@ -893,7 +898,7 @@ class Partition:
             try:
                 await self._on_disk(log.flush)
             except StorageError as error:
-                self.disk_error(log, "flush the log", error)
+                self.handle_disk_error(log, "flush the log", error)
                 if not log.failed:  # The flush could not start, for example for lack of a file descriptor.
                     self._flush_timer = self._context.loop.call_later(TICK_INTERVAL_S, self._schedule_flush)
                 return
@@ -904,16 +909,55 @@ class Partition:
                 self._advance_as_follower(log)
 
     async def _on_disk(self, operation: Callable[..., T], *args: Any) -> T:
-        """Runs an operation on the write pool. A leader resigns if it exceeds `log.io.timeout.ms`."""
+        """Runs an operation on the write pool."""
         assert self._log_lock.locked()
+        return await self._watch(self._context.loop.run_in_executor(self._context.write_pool, operation, *args))
+
+    async def _read_from_disk(self, operation: Callable[..., T], *args: Any) -> T:
+        """Runs an operation on the read pool. Raises `RequestTimeout` if it exceeds `log.io.timeout.ms`."""
         context = self._context
-        self._disk_operation_started_s = context.loop.time()
-        if self.leader is not None:
-            context.tick(self._tick)
-        try:
-            return await context.loop.run_in_executor(context.write_pool, operation, *args)
-        finally:
-            self._disk_operation_started_s = None
+        reading = self._watch(context.loop.run_in_executor(context.read_pool, operation, *args))
+        await asyncio.wait([reading], timeout=context.config.log_io_timeout_ms / 1000)
+        if not reading.done():
+            raise RequestTimeout(f"Failed to read partition {self} within log.io.timeout.ms.")
+        return reading.result()
+
+    def _watch(self, operation: F) -> F:
+        """Keeps this replica out of the ISR for as long as a disk operation exceeds `log.io.timeout.ms`.
+
+        The time includes waiting for a thread, so the rule also covers a pool that other partitions have blocked.
+        """
+        context = self._context
+        timer = context.loop.call_later(context.config.log_io_timeout_ms / 1000, self._operation_overdue, operation)
+        operation.add_done_callback(partial(self._operation_done, timer))
+        return operation
+
+    def _operation_overdue(self, operation: asyncio.Future[Any]) -> None:
+        if operation.done() or self._closed is not None:
+            return
+        if not self._overdue_operations:
+            logger.warning("A disk operation of partition %s has exceeded log.io.timeout.ms", self)
+            if self._following:
+                self._stop_fetching()
+            self._context.tick(self._leave_isr_while_overdue)
+        self._overdue_operations.add(operation)
+
+    def _leave_isr_while_overdue(self, now_s: float) -> bool:
+        if not self._overdue_operations or self._closed is not None:
+            return False
+        if now_s >= self._next_resignation_s:
+            self._leave_isr()
+        return True
+
+    def _operation_done(self, timer: asyncio.TimerHandle, operation: asyncio.Future[Any]) -> None:
+        timer.cancel()
+        error = None if operation.cancelled() else operation.exception()  # Its caller may have stopped waiting.
+        if operation in self._overdue_operations:
+            self._overdue_operations.remove(operation)
+            if error is not None:
+                logger.warning("An overdue disk operation of partition %s failed: %s", self, error)
+            if not self._overdue_operations and self._following:
+                self._start_following()
 
     def _is_usable(self, log: Log) -> bool:
         return log is self.log and not log.failed and self._closed is None
@@ -921,27 +965,30 @@ class Partition:
     def _wall_ms(self) -> int:
         return int(self._context.wall_clock() * 1000)
 
-    def disk_error(self, log: Log, action: str, error: RayQueueError) -> None:
+    def handle_disk_error(self, log: Log, action: str, error: RayQueueError) -> None:
         """Logs a failed operation. If the log has failed for good, the replica becomes suspect."""
         logger.warning("Failed to %s of partition %s: %s", action, self, error)
         if log.failed and log is self.log:
             self._log_failed(error)
 
     def _cannot_write(self) -> None:
-        """Leaves the ISR because the disk is full or hangs, if another in-sync replica can take over."""
-        broker_id, isr = self._context.broker_id, self.record.isr
-        if broker_id not in isr:
-            if len(isr) >= 2:
-                self._delete_quarantine()
+        """Handles a full disk. The replica leaves the ISR, and frees its quarantine if two other copies are in sync."""
+        isr = self.record.isr
+        if self._context.broker_id not in isr and len(isr) >= 2:
+            self._delete_quarantine()
+        if self.leader is None or self._context.loop.time() >= self._next_resignation_s:
+            self._leave_isr()
+
+    def _leave_isr(self) -> None:
+        """Resigns because the disk is full or hangs, if another in-sync replica can take over."""
+        context, isr = self._context, self.record.isr
+        if context.broker_id not in isr or len(isr) == 1:
             return
-        now_s = self._context.loop.time()
-        # If all disks are full, the leadership must not rotate without a pause.
-        if len(isr) == 1 or (self.leader is not None and now_s < self._next_resignation_s):
-            return
-        if self.leader is not None:
+        if self.record.leader == context.broker_id:
             logger.warning("Resigned as the leader of partition %s, because the disk is full or hangs", self)
-            self._resigned_epoch = self.leader_epoch
-            self._next_resignation_s = now_s + self._context.config.replica_lag_time_max_ms / 1000
+            self._resigned_epoch = self.record.leader_epoch
+            # If all disks are full, the leadership must not rotate without a pause.
+            self._next_resignation_s = context.loop.time() + context.config.replica_lag_time_max_ms / 1000
         self._controller.resign(Resignation(*self.key, self.record.leader_epoch, ResignReason.CANNOT_WRITE))
 
     # Deleting records
@@ -960,7 +1007,7 @@ class Partition:
         try:
             log.roll_if_due(wall_ms)
         except StorageError as error:
-            self.disk_error(log, "roll a segment", error)
+            self.handle_disk_error(log, "roll a segment", error)
         self._after_sends()
         self._advance_as_follower(log)
 
@@ -982,7 +1029,7 @@ class Partition:
             except (CorruptRecord, CorruptLog) as error:
                 self._become_suspect(str(error), getattr(error, "offset", None) or log.start_offset)
             except StorageError as error:
-                self.disk_error(log, "delete old records", error)
+                self.handle_disk_error(log, "delete old records", error)
 
     async def _delete_before(self, log: Log, offset: int) -> None:
         if offset <= log.start_offset:
@@ -1030,7 +1077,7 @@ class Partition:
                 if self.leader is leader:
                     await self._delete_before(log, offset)
             except RayQueueError as error:
-                self.disk_error(log, "delete records", error)
+                self.handle_disk_error(log, "delete records", error)
                 return error
         return None
 
@@ -1050,7 +1097,7 @@ class Partition:
         offset = max(offset, log.start_offset)  # The log may start inside the batch.
         if offset < log.end_offset:
             try:
-                await self._context.loop.run_in_executor(self._context.read_pool, log.verify, offset)
+                await self._read_from_disk(log.verify, offset)
             except OffsetOutOfRange:
                 return
             except CorruptRecord as error:
@@ -1067,7 +1114,7 @@ class Partition:
     def _log_failed(self, error: RayQueueError) -> None:
         """Handles a failed write or fsync. The kernel may have dropped dirty pages, so it is never retried."""
         self._on_log_failure()
-        self._become_suspect(str(error), UNKNOWN_OFFSET)
+        self._become_suspect(str(error), ANY_OFFSET)
 
     def _become_suspect(self, reason: str, offset: int) -> None:
         log = self.log
@@ -1138,7 +1185,7 @@ class Partition:
             if self.log is not None:
                 self.log.config = self.config
                 if self.config.flush_messages == 1 and self.log.flushed_offset < self.log.end_offset:
-                    # From now on the controller assumes that a power loss loses nothing on this replica.
+                    # The setting also protects the records that were acknowledged before it was changed.
                     self._schedule_flush()
         self._apply_metadata()
 
@@ -1150,6 +1197,9 @@ class Partition:
         if record.leader_epoch > self.leader_epoch:
             self._end_role()
         if self._busy:
+            return
+        if log is not None and log.failed and not self.suspect:
+            self._log_failed(StorageError(f"A write to the log in {self.directory} has failed."))
             return
         if self.suspect and self._may_quarantine():
             self._busy = True
@@ -1227,7 +1277,7 @@ class Partition:
             predecessor: The closing of an earlier `Partition` in the same directory, which must finish first.
         """
         self._busy, self._unclean_start = True, unclean
-        return self._context.spawn(self._open(unclean, predecessor))
+        return self._watch(self._context.spawn(self._open(unclean, predecessor)))
 
     async def _open(self, unclean: bool, predecessor: asyncio.Task[bool] | None) -> None:
         async with self._log_lock:
@@ -1244,7 +1294,7 @@ class Partition:
             log, self.producers = await self._on_disk(self._recover, self.config, unclean, self._wall_ms())
         except (CorruptLog, CorruptRecord) as error:
             self._open_error = None
-            self._become_suspect(str(error), UNKNOWN_OFFSET)
+            self._become_suspect(str(error), ANY_OFFSET)
             return
         except RayQueueError as error:
             if str(error) != str(self._open_error):
@@ -1253,7 +1303,7 @@ class Partition:
             return
         self.log, self._open_error = log, None
         log.config = self.config
-        self._durable_offset = self._required_flush_offset = self._source_horizon = 0
+        self._durable_offset = self._required_flush_offset = 0
         # Everything in the log of an only replica is committed.
         self._adopt_offsets(log, log.end_offset if len(self.record.replicas) == 1 else log.high_watermark)
         if log.corrupt_offset is not None:

@@ -436,7 +436,15 @@ class ReplicaManager:
             if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
                 continue
             producer_ids = frozenset(partition.producers.entries)
-            clean = partial(self._cleaner.clean, log, columns, wall_ms, partition.high_watermark, producer_ids)
+            clean = partial(
+                self._cleaner.clean,
+                log,
+                columns,
+                wall_ms,
+                partition.high_watermark,
+                producer_ids,
+                partition.tombstone_limit(),
+            )
             try:
                 await context.loop.run_in_executor(context.cleaner_pool, clean)
             except RayQueueError as error:
@@ -444,11 +452,11 @@ class ReplicaManager:
                     self._cleaner_retry_s[partition] = context.loop.time() + CLEANER_RETRY_S
                     await self._cleaning_failed(partition, log, error)
                 elif log.failed:
-                    partition.disk_error(log, "compact the log", error)
+                    partition.handle_disk_error(log, "compact the log", error)
             partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
 
     async def _cleaning_failed(self, partition: Partition, log: Log, error: RayQueueError) -> None:
-        partition.disk_error(log, "compact the log", error)
+        partition.handle_disk_error(log, "compact the log", error)
         if isinstance(error, CorruptRecord) and error.offset is not None:
             try:
                 await partition.verify(error.offset)

@@ -17,7 +17,7 @@ SNAPSHOT_SUFFIX = ".snapshot"
 # The version of the whole directory, including its indexes and snapshots.
 VERSION = 2
 # The value of `corrupt_offset` after a failed write or fsync, when any part of the log may be affected.
-UNKNOWN_OFFSET = -1
+ANY_OFFSET = -1
 
 _BLOCK_BYTES = 4096
 _SNAPSHOTS_KEPT = 2  # The newest snapshot may be corrupt, or recovery may truncate the log below it.
@@ -36,7 +36,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         high_watermark: The last known high watermark, or -1.
         compacted_offset: The log has been compacted below this offset. It never exceeds the recovery point.
         tombstone_horizon: One more than the highest offset of a tombstone that compaction has removed.
-        corrupt_offset: The highest offset at which corruption was found, `UNKNOWN_OFFSET`, or None for a healthy log.
+        corrupt_offset: The highest offset at which corruption was found, `ANY_OFFSET`, or None for a healthy log.
     """
 
     log_start_offset: int = 0

@@ -13,7 +13,8 @@ segments, oldest first, and `Log.replace_segments` swaps each group atomically. 
 pass covers a prefix of the dirty part and another pass follows.
 
 A tombstone is removed in two steps. The first pass gives its batch a delete horizon, `delete.retention.ms` in the
-future, and a pass after that time removes it (KIP-534).
+future, and a pass after that time removes it (KIP-534). A leader also keeps the tombstones that a connected follower
+has yet to copy, because that follower would otherwise have to start again.
 
 The cleaner holds the log's lock only to create, swap and remove files. Each time it takes the lock, it checks that the
 log has not been truncated or closed. Other operations therefore never wait for a pass to end.
@@ -60,6 +61,7 @@ from rayqueue.protocol.batches import (
 from rayqueue.storage.log import Log
 from rayqueue.storage.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
 
+NO_LIMIT = 2**63 - 1
 CHUNK_BYTES = 4 << 20
 # An entry of the offset map has three 8-byte words. Merging needs two copies of them and the sort order.
 MAP_ENTRY_BYTES = 64
@@ -108,7 +110,7 @@ def needs_cleaning(log: Log, now_ms: int) -> bool:
     segments = _cleanable_segments(log, log.end_offset)
     if any(segment.timestamps.batch_count != segment.batch_count for segment in segments):
         return True  # The cleaner must first read the timestamps from the index.
-    return _cleaning_end(log, segments, now_ms) is not None
+    return _cleaning_end(log, segments, now_ms, NO_LIMIT) is not None
 
 
 def _cleanable_segments(log: Log, high_watermark: int) -> list[Segment]:
@@ -121,7 +123,7 @@ def _cleanable_segments(log: Log, high_watermark: int) -> list[Segment]:
     return [segment for segment in segments if segment.next_offset <= limit]
 
 
-def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int) -> int | None:
+def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int, tombstone_limit: int) -> int | None:
     """Returns the offset up to which the segments should be cleaned now, or None if no cleaning is due."""
     config, clean, dirty = log.config, list[Segment](), list[Segment]()
     for segment in segments:
@@ -136,7 +138,7 @@ def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int) -> int | N
     due = (
         (dirty and dirty_bytes >= config.min_cleanable_dirty_ratio * (dirty_bytes + clean_bytes))
         or any(now_ms - segment.timestamps.first > config.max_compaction_lag_ms for segment in dirty)
-        or any(segment.timestamps.delete_horizon <= now_ms for segment in clean)
+        or any(one.timestamps.delete_horizon <= now_ms and one.next_offset <= tombstone_limit for one in clean)
     )
     return (dirty or clean)[-1].next_offset if due else None
 
@@ -305,7 +307,13 @@ class LogCleaner:
         self.seed = seed
 
     def clean(
-        self, log: Log, key_columns: KeyColumns, now_ms: int, high_watermark: int, producer_ids: Collection[int] | None
+        self,
+        log: Log,
+        key_columns: KeyColumns,
+        now_ms: int,
+        high_watermark: int,
+        producer_ids: Collection[int] | None,
+        tombstone_limit: int = NO_LIMIT,
     ) -> bool:
         """Compacts a log if that is due, and returns whether any segment was replaced.
 
@@ -318,6 +326,7 @@ class LogCleaner:
             high_watermark: Only records below this offset are considered.
             producer_ids: The producers whose last batch header must remain, so that a replica can rebuild their
                 sequence numbers from the log. None keeps it for all producers.
+            tombstone_limit: Tombstones at or above this offset do not expire.
 
         Raises:
             CorruptRecord: A batch is corrupt. Its segment is unchanged.
@@ -325,7 +334,7 @@ class LogCleaner:
         """
         if not log.config.compacted:
             return False
-        cleaning = _Cleaning(self, log, key_columns, now_ms, producer_ids)
+        cleaning = _Cleaning(self, log, key_columns, now_ms, producer_ids, tombstone_limit)
         try:
             cleaning.run(high_watermark)
         except (_Interrupted, OffsetOutOfRange):
@@ -383,7 +392,13 @@ class _Cleaning:
     """One call of `LogCleaner.clean`."""
 
     def __init__(
-        self, cleaner: LogCleaner, log: Log, columns: KeyColumns, now_ms: int, producer_ids: Collection[int] | None
+        self,
+        cleaner: LogCleaner,
+        log: Log,
+        columns: KeyColumns,
+        now_ms: int,
+        producer_ids: Collection[int] | None,
+        tombstone_limit: int,
     ) -> None:
         self.replaced = False
         self._cleaner = cleaner
@@ -392,6 +407,7 @@ class _Cleaning:
         self._columns = columns
         self._now_ms = now_ms
         self._producer_ids = producer_ids
+        self._tombstone_limit = tombstone_limit
         # The state of the current pass.
         self._offset_map = OffsetMap(0)
         self._end = 0
@@ -403,7 +419,7 @@ class _Cleaning:
             segments = _cleanable_segments(log, high_watermark)
         for segment in segments:
             log.with_segment(segment.next_offset - 1, Segment.load_timestamps)
-        end = _cleaning_end(log, segments, self._now_ms)
+        end = _cleaning_end(log, segments, self._now_ms, self._tombstone_limit)
         if end is None:
             return
         if end > log.flushed_offset:
@@ -513,9 +529,8 @@ class _Cleaning:
 
         cleanable = (entries["last_offset"] < self._end) & (entries["attributes"] & CONTROL_BATCH == 0)
         has_horizon = entries["attributes"] & DELETE_HORIZON != 0
-        expired = chunk.is_tombstone & np.repeat(
-            cleanable & has_horizon & (entries["min_timestamp"] <= self._now_ms), rows
-        )
+        is_due = cleanable & has_horizon & (entries["min_timestamp"] <= self._now_ms)
+        expired = chunk.is_tombstone & np.repeat(is_due, rows) & (chunk.offsets < self._tombstone_limit)
         keep = ~(expired | (self._offset_map.superseded(chunk.keys, chunk.offsets) & np.repeat(cleanable, rows)))
         has_tombstones = count_per_batch(keep & chunk.is_tombstone) > 0
         remove = cleanable & (count_per_batch(keep) == 0) & ~np.isin(entries["base_offset"], self._last_batches)

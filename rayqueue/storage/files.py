@@ -12,8 +12,10 @@ import errno
 import fcntl
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol, TypeAlias
+
+from rayqueue.errors import StorageError
 
 Piece: TypeAlias = "bytes | memoryview"
 
@@ -209,6 +211,15 @@ def read_at(fd: int, position: int, length: int) -> bytes:
     while 0 < len(data) < length and (more := os.pread(fd, length - len(data), position + len(data))):
         data += more
     return data
+
+
+@contextlib.contextmanager
+def storage_errors(message: str) -> Iterator[None]:
+    """Converts an `OSError` to a `StorageError` whose text starts with `message`."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(f"{message}: {error}") from error
 
 
 def replace_file(files: FileSystem, path: str, data: Piece, durable: bool = True) -> None:

@@ -41,7 +41,7 @@ from rayqueue.storage.checkpoint import (
     read_checkpoint,
     write_checkpoint,
 )
-from rayqueue.storage.files import OsFiles, read_at, replace_file
+from rayqueue.storage.files import OsFiles, read_at, replace_file, storage_errors
 from rayqueue.storage.segment import (
     DATA_SUFFIX,
     INDEX_SUFFIX,
@@ -219,14 +219,6 @@ def _decode(batch: ipc.LogBatch, schema: pa.Schema | None) -> pa.RecordBatch | N
     return rows if (np.diff(offsets) > 0).all() else None
 
 
-@contextlib.contextmanager
-def _storage_errors(path: str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StorageError(f"Failed to access the log in {path}: {error}") from error
-
-
 # Dump and verify
 
 
@@ -237,7 +229,7 @@ def dump(path: str) -> Iterator[DumpedBatch | Problem]:
         StorageError: The path is not a log or cannot be read.
         UnsupportedVersion: A batch has an unknown format version.
     """
-    with _storage_errors(path):
+    with storage_errors(f"Failed to access the log in {path}"):
         paths, next_offset = _segment_paths(path), 0
         while paths:
             # If compaction has merged the next segment into an earlier file, continue in that file.
@@ -266,7 +258,7 @@ def verify(path: str) -> list[SegmentReport]:
         StorageError: The path is not a log or cannot be read.
         UnsupportedVersion: A file has an unknown format version.
     """
-    with _storage_errors(path):
+    with storage_errors(f"Failed to access the log in {path}"):
         reports = _verify_once(path)
         suspected = {problem for report in reports for problem in report.problems}
         if suspected:
@@ -382,7 +374,7 @@ def plan_salvage(directory: str, min_end_offset: int = 0) -> SalvagePlan:
         CorruptLog: There are valid batches, but their schema is lost.
         UnsupportedVersion: A file has an unknown format version.
     """
-    with _storage_errors(directory):
+    with storage_errors(f"Failed to access the log in {directory}"):
         plan = _find_source(directory)
         names = _files.list_directory(plan.source) or []
         with contextlib.suppress(CorruptLog):  # The plan shows that there is no checkpoint.
@@ -480,7 +472,7 @@ def salvage(plan: SalvagePlan) -> None:
         StorageError: A file cannot be read or written. The original files are intact, and salvage can be repeated.
     """
     directory, staging = plan.directory, plan.directory + STAGING_SUFFIX
-    with _storage_errors(directory):
+    with storage_errors(f"Failed to access the log in {directory}"):
         # The staging directory itself remains, because it is the evidence of an interrupted salvage.
         _files.make_directory(staging)
         for name in os.listdir(staging):

@@ -74,16 +74,16 @@ from rayqueue.protocol.batches import (
 )
 from rayqueue.protocol.ipc import LogBatch
 from rayqueue.storage import checkpoint as checkpoints
-from rayqueue.storage.checkpoint import UNKNOWN_OFFSET, Checkpoint, marker_path
-from rayqueue.storage.files import RESOURCE_ERRORS, FileSystem, Piece
+from rayqueue.storage.checkpoint import ANY_OFFSET, Checkpoint, marker_path
+from rayqueue.storage.files import RESOURCE_ERRORS, FileSystem, Piece, storage_errors
 from rayqueue.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 from rayqueue.storage.segment import (
     CorruptIndex,
     InvalidMessage,
     LogSlice,
-    Marks,
     Segment,
     SegmentWriter,
+    SplitPoints,
     schema_message,
 )
 
@@ -93,7 +93,7 @@ __all__ = [
     "Log",
     "LogBatch",
     "LogSlice",
-    "Marks",
+    "SplitPoints",
     "delete_log",
     "delete_quarantine",
     "marker_path",
@@ -495,7 +495,7 @@ class Log:
         """
         with self.lock:
             known = self.corrupt_offset
-            if self.closed or known == UNKNOWN_OFFSET or 0 <= offset < max(self.start_offset, known or 0):
+            if self.closed or known == ANY_OFFSET or 0 <= offset < max(self.start_offset, known or 0):
                 return
             self.corrupt_offset = offset
             # Only this field may change, because the rest of the state of a failed log may not match its files.
@@ -721,8 +721,8 @@ class Log:
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))
 
-    def measure(self, start: int, end: int, cuts: int) -> Marks:
-        """Counts the records and bytes from `start` up to `end`, and splits them into about `cuts` equal parts.
+    def measure(self, start: int, end: int, splits: int) -> SplitPoints:
+        """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.
 
         Raises:
             OffsetOutOfRange: The range is not within the log.
@@ -732,17 +732,17 @@ class Log:
         total = sum(one.size for one in self.segments if one.base_offset < end and start < one.next_offset)
         parts = [np.array([[start], [0], [0]])]
         while start < end:
-            part = self.with_segment(start, functools.partial(self._measure_segment, start, end, cuts, total))
+            part = self.with_segment(start, functools.partial(self._measure_segment, start, end, splits, total))
             part[1:] += parts[-1][1:, -1:]
             parts.append(part)
             start = int(part[0, -1])
         points = np.concatenate(parts, axis=1)
         sizes, last = points[2], points.shape[1] - 1
-        targets = np.arange(1, max(1, cuts)) * (int(sizes[-1]) / max(1, cuts))
+        targets = np.arange(1, max(1, splits)) * (int(sizes[-1]) / max(1, splits))
         chosen = np.unique(np.concatenate([[0, last], np.searchsorted(sizes, targets)]))
-        return Marks(*points[:, chosen].tolist())
+        return SplitPoints(*points[:, chosen].tolist())
 
-    def _measure_segment(self, start: int, end: int, cuts: int, total_size: int, segment: Segment) -> Offsets:
+    def _measure_segment(self, start: int, end: int, splits: int, total_size: int, segment: Segment) -> Offsets:
         """Returns the ends of batches from `start` on as three rows: offsets, records since `start`, and bytes."""
         end = min(end, segment.next_offset)
         first, last = segment.find_row(start), segment.find_row(end - 1)
@@ -751,7 +751,7 @@ class Log:
         else:
             # A sample with a few entries for each cut is enough, because the offsets count the records.
             share = (last - first) / segment.batch_count
-            samples = 2 + int(min(_MEASURE_MAX_ENTRIES, 4 * cuts * segment.size / max(total_size * share, 1)))
+            samples = 2 + int(min(_MEASURE_MAX_ENTRIES, 4 * splits * segment.size / max(total_size * share, 1)))
             rows = np.unique(np.linspace(first, last, samples).round().astype(np.int64))
             entries = np.concatenate([segment.entries(row) for row in rows.tolist()])
         offsets = np.minimum(entries["last_offset"] + 1, end)
@@ -895,14 +895,15 @@ class Log:
                 self.high_watermark = min(self.high_watermark, end)
                 self.compacted_offset = min(self.compacted_offset, end)
 
-    def reset(self, start: int, tombstone_horizon: int = 0) -> None:
+    def reset(self, start: int, tombstone_horizon: int | None = None) -> None:
         """Durably removes all records, leader epochs and producer snapshots, and starts the log at `start`.
 
         A crash leaves either the new log or a prefix of the old one.
 
         Args:
             start: The new start offset.
-            tombstone_horizon: The leader's tombstone horizon. The log's horizon never decreases.
+            tombstone_horizon: The tombstone horizon of the log that this one will copy, or None to keep the current
+                one.
 
         Raises:
             StorageError: The disk is full or has failed. The old records may already be removed.
@@ -913,7 +914,7 @@ class Log:
             self._truncate(self.start_offset, 0, 0)
             with self._changing_files():
                 checkpoints.remove_snapshots_above(self.files, self.directory, -1)
-            horizon = max(self.tombstone_horizon, tombstone_horizon)
+            horizon = self.tombstone_horizon if tombstone_horizon is None else tombstone_horizon
             high_watermark = min(self.high_watermark, start)
             self._commit(
                 log_start_offset=start,
@@ -1026,7 +1027,7 @@ def quarantine(files: FileSystem, directory: str, marker: str) -> None:
     Raises:
         StorageError: The files cannot be moved.
     """
-    with _storage_errors(f"Failed to quarantine the log in {directory}"):
+    with storage_errors(f"Failed to quarantine the log in {directory}"):
         if files.list_directory(directory + QUARANTINE_SUFFIX) is not None:
             _remove_directory(files, directory, directory + DELETED_SUFFIX)
         elif files.list_directory(directory) is not None:
@@ -1042,7 +1043,7 @@ def delete_quarantine(files: FileSystem, directory: str) -> None:
     Raises:
         StorageError: The files cannot be deleted.
     """
-    with _storage_errors(f"Failed to delete the quarantine of {directory}"):
+    with storage_errors(f"Failed to delete the quarantine of {directory}"):
         _remove_directory(files, directory + QUARANTINE_SUFFIX, directory + DELETED_SUFFIX)
 
 
@@ -1052,7 +1053,7 @@ def delete_log(files: FileSystem, directory: str, marker: str) -> None:
     Raises:
         StorageError: The files cannot be deleted.
     """
-    with _storage_errors(f"Failed to delete the log in {directory}"):
+    with storage_errors(f"Failed to delete the log in {directory}"):
         # The marker goes first, so that a crash does not leave what looks like a lost log.
         _remove_marker(files, marker)
         _remove_directory(files, directory, directory + DELETED_SUFFIX)
@@ -1073,11 +1074,3 @@ def _remove_directory(files: FileSystem, directory: str, trash: str) -> None:
         files.replace(directory, trash)
         files.sync_directory(os.path.dirname(directory))
         files.remove_tree(trash)
-
-
-@contextlib.contextmanager
-def _storage_errors(message: str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StorageError(f"{message}: {error}") from error

@@ -30,7 +30,7 @@ from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import ENTRY_SIZE, NO_TIMESTAMP, SPARSE_BATCH, count_valid_entries
 from rayqueue.protocol.batches import Entries, sparse_schema, unpack_entries
 from rayqueue.storage.checkpoint import (
-    UNKNOWN_OFFSET,
+    ANY_OFFSET,
     Checkpoint,
     create_marker,
     named_offsets,
@@ -219,7 +219,7 @@ class _Recovery:
         corrupt entry rebuilds the index.
         """
         checkpoint = self._checkpoint
-        recovery_point = 0 if checkpoint.corrupt_offset == UNKNOWN_OFFSET else checkpoint.recovery_point
+        recovery_point = 0 if checkpoint.corrupt_offset == ANY_OFFSET else checkpoint.recovery_point
 
         def trusted_prefix(data: bytes) -> Entries:
             entries = unpack_entries(data[: count_valid_entries(data) * ENTRY_SIZE])
@@ -288,7 +288,7 @@ class _Recovery:
             compacted_offset=min(old.compacted_offset, old.recovery_point),
             # The log has passed a full verification, but the page cache may hold data that never reached the disk.
             # The log therefore remains suspect for as long as it has the records that it has now.
-            corrupt_offset=max(0, end - 1) if old.corrupt_offset == UNKNOWN_OFFSET else old.corrupt_offset,
+            corrupt_offset=max(0, end - 1) if old.corrupt_offset == ANY_OFFSET else old.corrupt_offset,
         )
         if checkpoint != self._stored:
             write_checkpoint(files, directory, checkpoint)

@@ -65,7 +65,7 @@ class LogSlice(msgspec.Struct, gc=False):
     decompressed_size: int
 
 
-class Marks(NamedTuple):
+class SplitPoints(NamedTuple):
     """Points at which a range of offsets can be split, including its start and its end.
 
     Attributes:

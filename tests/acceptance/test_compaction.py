@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 
 import pyarrow as pa
@@ -153,3 +154,20 @@ def test_replica_that_missed_a_removed_tombstone_does_not_restore_its_key(start_
     env.cluster.start_replica(follower)
     env.move_leader(topic, follower)
     assert {message.key for message in env.read(topic)} == {key_of(number) for number in range(KEYS)}
+
+
+def test_new_replica_catches_up_while_tombstones_keep_expiring(start_cluster):
+    env = start_cluster(brokers=2, config=FREQUENT_CHECKS)
+    settings = {"segment.ms": 50, "max.compaction.lag.ms": 50, "delete.retention.ms": 0}
+    topic = env.topic(replication_factor=1, config={**COMPACT, **settings})
+    producer, leader, keys = env.default_producer, env.leader(topic), itertools.count()
+    for _ in range(50):
+        producer.produce(topic, bytes(4000), key=b"%d" % next(keys)).result(TIMEOUT)
+    # The copy takes about two seconds, which is enough for many passes of the cleaner.
+    env.admin.reassign_partitions({(topic, 0): [leader, 1 - leader]}, throttle=100_000)
+
+    def delete_a_key_and_check_the_isr() -> bool:
+        producer.produce(topic, None, key=b"%d" % next(keys)).result(TIMEOUT)
+        return len(env.partition(topic).isr) == 2
+
+    wait_until(delete_a_key_and_check_the_isr)

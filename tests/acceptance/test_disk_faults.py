@@ -122,3 +122,16 @@ def test_leader_resigns_when_an_fsync_exceeds_its_deadline(start_cluster):
             wait_until(lambda: env.leader(topic) != victim)
             traffic.wait_for_progress()
         env.wait_for_isr(topic)
+
+
+def test_broker_whose_disk_threads_all_hang_gives_up_its_new_partitions(start_cluster):
+    env = start_cluster(brokers=3, config={"log.io.timeout.ms": 200})
+    flushed = env.topic(partitions=6, config={"flush.messages": 1})
+    with env.cluster.hanging_disk(0, only_fsync=True):
+        for partition in range(6):
+            env.fill(flushed, 1, partition=partition)
+        env.admin.create_topic("new", 3, 3)  # Broker 0 has no thread to open its logs.
+        for partition in range(3):
+            env.fill("new", 1, partition=partition, start=partition)
+    env.wait_for_isr("new")
+    assert sorted(env.read_numbers("new")) == [0, 1, 2]

@@ -406,7 +406,8 @@ def _suspect_problem(topic: str, partition: PartitionStatus) -> str:
     if partition.leader in partition.suspect:
         problem += (
             f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Run "
-            "`rayqueue log salvage` on its directory, or stop it and run an unclean election."
+            "`rayqueue log salvage` on its directory, or stop it and run an unclean election. A replica that is out "
+            "of sync may still have the corrupt records intact."
         )
     elif partition.offline:
         problem += " The data will be replicated again when another replica is the leader."

@@ -45,7 +45,7 @@ from rayqueue.client.consumer.read_ahead import Ahead
 from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, StorageError
-from rayqueue.net.addresses import may_be_here
+from rayqueue.net.addresses import may_be_local_host
 from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.controller import Endpoint, MetadataResponse
 from rayqueue.protocol.groups import CommittedOffset
@@ -203,7 +203,7 @@ class Engine:
 
     def learn(self, answer: MetadataResponse, asked: list[str] | None) -> None:
         """Takes in metadata of the topics `asked` for (None: all)."""
-        local_hosts = [broker.host for broker in answer.brokers if may_be_here(broker.host)]
+        local_hosts = [broker.host for broker in answer.brokers if may_be_local_host(broker.host)]
         self.machine.on_metadata(answer.topics, asked, answer.index, local_hosts, self.now_ms())
 
     def layout(self, cursor: Cursor) -> TopicLayout:

@@ -25,7 +25,7 @@ from rayqueue.client.groups.core.effects import (
 from rayqueue.client.groups.core.member import MemberMachine
 from rayqueue.client.wake_pipe import WakePipe
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.net.addresses import may_be_here
+from rayqueue.net.addresses import may_be_local_host
 from rayqueue.net.blocking import BlockingConnection
 from rayqueue.protocol.api import decoder
 from rayqueue.protocol.groups import GROUP_HEARTBEAT, GroupCoordinatorAddress, GroupHeartbeatResponse, GroupPartition
@@ -223,7 +223,7 @@ class GroupSession:
             answer = find_coordinator(self._client, self.machine.member.group_id, known, FIND_S)
             if self._local_brokers is None:
                 latest = self._client.refresh([], timeout_s=FIND_S)
-                self._local_brokers = [broker.broker_id for broker in latest.brokers if may_be_here(broker.host)]
+                self._local_brokers = [broker.broker_id for broker in latest.brokers if may_be_local_host(broker.host)]
         except RayQueueError as error:
             answer = error
         with self.lock:

@@ -198,7 +198,7 @@ class ReplicaProcess:
         )
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, DIRECTORY, 0, connector, self._call, self._on_log_failure)
-        manager.unclean_start = not state.recovered
+        manager.unclean_start = state.unclean
         manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN)
@@ -211,7 +211,7 @@ class ReplicaProcess:
         await self._register(
             RegisterReplicaActor(broker_id, 0, self.incarnation, "host", broker_id, 1, state.unclean, state.incarnation)
         )
-        self._update_shutdown_state(unclean=False, incarnation=self.incarnation)
+        self._update_shutdown_state(incarnation=self.incarnation)
         self._send_heartbeat()
 
     async def _register(self, request: Any) -> None:
@@ -240,7 +240,7 @@ class ReplicaProcess:
             self._server.close()
             del self._broker.network.listeners[self._broker.broker_id]
             if await self.manager.close():
-                await self._update_shutdown_state(stopped=True, recovered=True)
+                await self._update_shutdown_state(stopped=True, unclean=False)
         self._broker.kill()
 
     # The connection to the coordinator
@@ -304,7 +304,7 @@ class ReplicaProcess:
     def _logs_opened(self) -> None:
         if self.manager.unclean_start and all(partition.log is not None for partition in self.partitions):
             self.manager.unclean_start = False
-            self._update_shutdown_state(recovered=True)
+            self._update_shutdown_state(unclean=False)
 
     def _on_log_failure(self) -> None:
         self._log_failed = True

@@ -113,7 +113,7 @@ def resume_old_epoch(self: ReplicaManager, state: ClusterState) -> bool:
 
 
 def treat_unclean_start_as_clean(self: ShutdownState, boot_id: str, device: int) -> ShutdownState:
-    return ShutdownState(boot_id, device, False, False, False, self.incarnation)
+    return ShutdownState(boot_id, device, False, False, self.incarnation)
 
 
 def continue_after_replacement(self: ReplicaProcess) -> None:

@@ -15,7 +15,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
 from tests.unit.actors.servers import HOST, Servers, blocked_loop, wait_for_state
 
-RUNNING = ShutdownState(boot_id="boot", device=1, unclean=False, recovered=True, incarnation="previous")
+RUNNING = ShutdownState(boot_id="boot", device=1, unclean=False, incarnation="previous")
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ RUNNING = ShutdownState(boot_id="boot", device=1, unclean=False, recovered=True,
 )
 def test_start_is_unclean_if_the_page_cache_may_have_been_lost(changes, boot_id, device, unclean):
     state = msgspec.structs.replace(RUNNING, **changes).restarted(boot_id, device)
-    assert state == ShutdownState(boot_id, device, False, unclean, not unclean, "previous")
+    assert state == ShutdownState(boot_id, device, False, unclean, "previous")
 
 
 def test_start_without_a_file_is_unclean():

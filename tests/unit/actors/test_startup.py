@@ -33,7 +33,7 @@ def allocate_ids(coordinator) -> rpc.ProducerIdBlock:
 
 def test_empty_coordinator_rejects_requests(servers: Servers):
     coordinator = servers.coordinator()
-    assert wait_for_state(coordinator, "running").standing == "empty"
+    assert wait_for_state(coordinator, "running").quorum_role == "empty"
     with pytest.raises(errors.NotController):
         allocate_ids(coordinator)
 
@@ -136,7 +136,7 @@ def test_coordinators_that_have_all_moved_find_each_other_after_an_introduction(
     for path in servers.data_dir.glob("coordinator-*/ports/coordinator"):
         path.unlink()
     coordinators = [servers.coordinator(coordinator_id=number) for number in range(3)]
-    wait_until(lambda: all(one.report().standing for one in coordinators))
+    wait_until(lambda: all(one.report().quorum_role for one in coordinators))
     addresses = {number: (HOST, one.port) for number, one in enumerate(coordinators)}
     for coordinator in coordinators:
         coordinator.introduce(addresses)

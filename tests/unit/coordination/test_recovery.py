@@ -152,11 +152,14 @@ def test_clean_elr_member_is_elected() -> None:
     assert cluster.leadership[:3] == (second, [second], [])
 
 
-def test_unclean_restart_is_clean_with_flush_messages_one() -> None:
+def test_log_that_recovery_has_shortened_is_not_elected_with_flush_messages_one() -> None:
     cluster = Cluster(**{"flush.messages": "1"})
-    first = cluster.partition.replicas[0]
+    first, second, third = cluster.partition.replicas
     cluster.lose_power()
-    assert cluster.unclean == [] and cluster.partition.leader == first
+    cluster.report(first, 0, 5)
+    cluster.report(second, 0, 20)
+    cluster.report(third, 0, 20)
+    assert cluster.partition.leader == second
 
 
 def test_election_waits_for_fenced_highest_log() -> None:

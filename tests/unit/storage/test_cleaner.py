@@ -159,6 +159,16 @@ def test_tombstone_is_removed_after_the_delete_retention_and_raises_the_horizon(
     assert compacted_log(directory).tombstone_horizon == 2
 
 
+def test_tombstones_from_the_limit_on_do_not_expire(directory: Path) -> None:
+    log = compacted_log(directory)
+    write_segment(log, (b"first", None))
+    write_segment(log, (b"second", None))
+    clean(log, now_ms=5000)
+    write_segment(log, (b"other", b"v" * 10_000))
+    LogCleaner(1 << 20, None, (3, 4)).clean(log, KeyColumns("key", ("value",)), 9000, NO_LIMIT, None, tombstone_limit=1)
+    assert (list(read_all(log)), log.tombstone_horizon) == ([1, 2], 1)
+
+
 def test_last_batch_of_a_known_producer_keeps_its_header(directory: Path) -> None:
     log = compacted_log(directory)
     for producer in (7, 7, 8, -1):

@@ -11,7 +11,7 @@ from rayqueue import errors
 from rayqueue.client.consumer.core.effects import Close, Open, Send
 from rayqueue.client.consumer.core.followers import AGAIN_MS, ASK_MS, SILENT_MS
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.net.addresses import may_be_here
+from rayqueue.net.addresses import may_be_local_host
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.replica import PING, FetchPart, FetchPartition
 from tests.unit.client.consumer.fake_chunks import FakeChunk, topic_info
@@ -280,9 +280,9 @@ def test_a_partition_that_is_read_no_more_is_forgotten() -> None:
 
 
 def test_addresses_of_this_machine_are_near_and_others_are_not() -> None:
-    assert may_be_here("127.0.0.1") and may_be_here("localhost") and may_be_here(socket.gethostname())
-    assert not may_be_here("192.0.2.7"), "of a net for documentation"
-    assert not may_be_here("2001:db8::7") and not may_be_here("broker.example")
+    assert may_be_local_host("127.0.0.1") and may_be_local_host("localhost") and may_be_local_host(socket.gethostname())
+    assert not may_be_local_host("192.0.2.7"), "of a net for documentation"
+    assert not may_be_local_host("2001:db8::7") and not may_be_local_host("broker.example")
 
 
 def test_a_follower_that_the_metadata_does_not_name_any_more_is_left() -> None:
