@@ -94,8 +94,11 @@ def _next_elr(state: ClusterState, partition: PartitionRecord, isr: list[int]) -
 
 
 def clear_elrs(partitions: Iterable[PartitionRecord]) -> list[PartitionRecord]:
-    """Empties the ELRs after a change of `min.insync.replicas`, under which the high watermark may advance."""
-    return [_changed(partition, elr=[]) for partition in partitions if partition.elr]
+    """Empties the ELRs after a change of `min.insync.replicas`, under which the high watermark may advance.
+
+    A partition without a leader keeps its ELR. It commits nothing, and it may have no other replica to elect.
+    """
+    return [_changed(partition, elr=[]) for partition in partitions if partition.elr and partition.leader != NO_LEADER]
 
 
 def _rank_leaders(
