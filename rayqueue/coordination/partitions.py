@@ -494,21 +494,22 @@ def reassign_partitions(state: ClusterState, request: ReassignPartitionsRequest)
     """
     records: list[Record] = []
     results = []
-    accepted: set[tuple[bytes, int]] = set()
+    seen: set[tuple[bytes, int]] = set()
     for change in request.changes:
         key = change.topic_id, change.partition
         name = str(change.partition)
         try:
             partition = state.partition(*key)
             name = f"{state.topics_by_id[change.topic_id].name}-{change.partition}"
-            if key in accepted:
+            if key in seen:
                 raise InvalidReplicaAssignment(f"Partition {name} is listed twice. Remove one of the entries.")
+            seen.add(key)  # Also if the change is invalid, so that each partition is checked only once.
             if record := _reassign(state, partition, name, change.replicas):
                 records.append(record)
-            accepted.add(key)
             results.append(NamedError(name))
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))
+    accepted = any(not result.error for result in results)
     if accepted and request.throttle >= 0 and request.throttle != state.reassignment_throttle:
         records.insert(0, ReassignmentThrottleRecord(request.throttle))
     return ControllerResult(records, ReassignPartitionsResponse(-1, results))

@@ -99,6 +99,14 @@ def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wir
     assert len(channel.call(groups.OFFSET_FETCH, request, TIMEOUT_S).offsets) == 1
 
 
+def test_reassignment_checks_each_partition_only_once(wire: WireClient, topic: TopicInfo):
+    changes = [controller.Reassignment(topic.topic_id, 0, replicas) for replicas in ([99], [0])]
+    response = wire.client.call_coordinator(
+        controller.REASSIGN_PARTITIONS, controller.ReassignPartitionsRequest(changes)
+    )
+    assert [result.error for result in response.results] == [errors.InvalidReplicaAssignment.code] * 2
+
+
 # Decompression
 
 
@@ -190,9 +198,11 @@ def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster
         assert set(names) <= set(admin.list_topics())
 
 
-def test_producer_splits_highly_compressed_batches_over_requests(cluster: InProcessCluster, wire: WireClient):
-    topic, value = wire.create(unique_name("t"), partitions=100), bytes(900_000)
-    settings = {"compression_type": "zstd", "buffer_memory": 256 << 20, "linger_ms": 5000, "batch_size": 4 << 20}
+def test_producer_splits_highly_compressed_batches_over_requests(cluster, wire: WireClient, monkeypatch):
+    for module in ("rayqueue.client.producer.core.nodes", "rayqueue.replication.replica_manager"):
+        monkeypatch.setattr(f"{module}.MAX_DECOMPRESSED_REQUEST_BYTES", 10_000)
+    topic, value = wire.create(unique_name("t"), partitions=100), bytes(1000)
+    settings = {"compression_type": "zstd", "linger_ms": 5000, "batch_size": 4 << 20}
     with Producer(bootstrap_servers=cluster.bootstrap_servers, **settings) as producer:
         futures = [producer.produce(topic.name, value, partition=number % 100) for number in range(200)]
         assert producer.flush(TIMEOUT_S) == 0
