@@ -15,6 +15,7 @@ from rayqueue.errors import FencedLeaderEpoch, NotEnoughReplicasAfterAppend, Ray
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.batch_header import NO_PRODUCER
 from rayqueue.protocol.controller import (
+    AlterConfigRequest,
     DeleteTopicsRequest,
     ElectLeadersRequest,
     Reassignment,
@@ -341,6 +342,23 @@ def test_only_copy_stays_in_place_when_it_is_corrupt(start) -> None:
     cluster.run_for(10.0)
     assert (cluster.record.leader, cluster.record.suspect) == (leader.broker_id, [leader.broker_id])
     assert log_of(leader).end_offset == 1 and not has_quarantine(leader)
+
+
+def test_leaderless_partition_recovers_after_a_change_of_min_insync_replicas(start) -> None:
+    cluster = start()
+    leader, *followers = cluster.roles
+    cluster.produce(cluster.records(1))
+    for follower in followers:
+        follower.kill()
+    cluster.wait(lambda: cluster.record.elr)
+    leader.lose_disk()
+    leader.start()
+    cluster.wait(lambda: not cluster.record.isr)
+    cluster.coordinator.call(AlterConfigRequest(TOPIC, {"min.insync.replicas": "3"}))
+    cluster.run_for(1.0)
+    cluster.start_brokers()
+    cluster.converge()
+    assert {log_of(broker).end_offset for broker in cluster.roles} == {1}
 
 
 # Reassignment and deletion

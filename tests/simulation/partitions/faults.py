@@ -118,11 +118,9 @@ class Faults:
         return all({*record.isr, *record.elr} - {victim.broker_id} for record in self._coordinator.partitions)
 
     def _try_power_loss(self, victim: Broker) -> bool:
-        if self._flushes_every_record:
-            # Recovery cannot distinguish damage near the end of a log from the torn tail that a power loss leaves.
-            allowed = not any(replica.damaged for replica in victim.replicas)
-        else:
-            allowed = self._may_lose_records(victim)
+        # Recovery cannot distinguish damage near the end of a log from the torn tail that a power loss leaves.
+        is_harmless = self._flushes_every_record and not any(replica.damaged for replica in victim.replicas)
+        allowed = is_harmless or self._may_lose_records(victim)
         if allowed:
             victim.lose_power(may_lose_acknowledged=not self._flushes_every_record)
         return allowed

@@ -154,7 +154,9 @@ def elect_first_to_return(state: ClusterState, partition: PartitionRecord, calle
     return partitions._with_leader(partitions._changed(partition, isr=[caller], unclean=[]), caller)
 
 
-def keep_suspect_eligible(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord:
+def keep_suspect_eligible(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
+    if broker_id in partition.suspect:
+        return None
     record = partitions.remove_from_isr(state, partition, broker_id) or partitions._changed(partition)
     return partitions._with_leader(replace(record, suspect=sorted({*record.suspect, broker_id})), record.leader)
 
