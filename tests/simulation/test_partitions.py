@@ -33,6 +33,7 @@ CATCHING_RUNS = {
 }
 # A change of the product can change the course of a run, so the test continues with later seeds if it must.
 MAX_SEEDS_PER_BUG = 150
+QUICK_BUGS = {"ack before replication", "truncation by high watermark", "old epoch resumed", "damage not reported"}
 
 
 @pytest.mark.parametrize("seed", slow_but(range(15), range(50)))
@@ -49,7 +50,7 @@ def test_run_is_deterministic_with_and_without_trace() -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("name", slow_but(QUICK_BUGS, MUTANTS))
 def test_planted_bug_is_caught(name: str) -> None:
     first_seed, kinds = CATCHING_RUNS[name]
     with planted(MUTANTS, name):
