@@ -165,7 +165,8 @@ class Checker:
                 self.counts["truncations"] += 1
                 self._check_isr(record)
         was_in_isr, partition.in_isr = partition.in_isr, replica.broker_id in partition.record.isr
-        if self.compacted and partition.in_isr and not (was_in_isr or replica.damaged or partition._busy):
+        is_readable = not (replica.damaged or log.failed or partition._busy)
+        if self.compacted and partition.in_isr and not was_in_isr and is_readable:
             self.check_content(replica, log)
         if leader is None:
             return
