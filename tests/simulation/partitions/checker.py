@@ -246,9 +246,9 @@ class Checker:
             self._check_isr(record)
 
     def deleting_quarantine(self, replica: Replica) -> None:
-        """Checks that the quarantined files are no longer needed."""
-        others = [other for other in self.replicas.values() if other.index == replica.index and other is not replica]
-        assert any(map(self.is_complete, others)), f"{replica} deletes its quarantine, but no other copy is complete."
+        """Checks that the quarantined files are no longer needed. The replica's new log also counts as a copy."""
+        logs = [other for other in self.replicas.values() if other.index == replica.index]
+        assert any(map(self.is_complete, logs)), f"{replica} deletes its quarantine, but no log is complete."
 
     def check_content(self, replica: Replica, log: Log) -> dict[bytes, bytes]:
         """Reads a whole log and compares it with the records that were appended. Returns the value of each key."""
