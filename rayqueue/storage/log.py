@@ -1029,6 +1029,7 @@ def quarantine(files: FileSystem, directory: str, marker: str) -> None:
     """
     with storage_errors(f"Failed to quarantine the log in {directory}"):
         if files.list_directory(directory + QUARANTINE_SUFFIX) is not None:
+            files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.
             _remove_directory(files, directory, directory + DELETED_SUFFIX)
         elif files.list_directory(directory) is not None:
             files.replace(directory, directory + QUARANTINE_SUFFIX)
@@ -1069,6 +1070,7 @@ def _remove_marker(files: FileSystem, marker: str) -> None:
 def _remove_directory(files: FileSystem, directory: str, trash: str) -> None:
     """Renames a directory before it removes it, so that a crash never leaves a part of it under its own name."""
     if files.list_directory(trash) is not None:
+        files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.
         files.remove_tree(trash)
     if files.list_directory(directory) is not None:
         files.replace(directory, trash)

@@ -11,7 +11,13 @@ from random import Random
 
 import pytest
 
-from rayqueue.errors import FencedLeaderEpoch, NotEnoughReplicasAfterAppend, RayQueueError, UnknownLeaderEpoch
+from rayqueue.errors import (
+    FencedLeaderEpoch,
+    NotEnoughReplicasAfterAppend,
+    RayQueueError,
+    StorageError,
+    UnknownLeaderEpoch,
+)
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.batch_header import NO_PRODUCER
 from rayqueue.protocol.controller import (
@@ -21,13 +27,13 @@ from rayqueue.protocol.controller import (
     Reassignment,
     ReassignPartitionsRequest,
 )
-from rayqueue.storage.log import QUARANTINE_SUFFIX
+from rayqueue.storage.log import QUARANTINE_SUFFIX, marker_path, quarantine
 from tests.simulation.framework import between
 from tests.simulation.partitions.broker import DIRECTORY, MEMBER_TOKEN, TOPIC, Broker, log_directory
 from tests.simulation.partitions.checker import KeyValue
 from tests.simulation.partitions.clients import Batch
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
-from tests.simulation.partitions.file_system import File
+from tests.simulation.partitions.file_system import File, SimulatedFiles
 from tests.simulation.partitions.transport import SimulatedConnector
 from tests.simulation.partitions.world import World
 
@@ -329,6 +335,20 @@ def test_follower_makes_the_leader_quarantine_a_corrupt_log(start) -> None:
     cluster.wait(lambda: has_quarantine(leader))
     cluster.converge()
     assert not leader.replicas[0].damaged
+
+
+def test_quarantine_is_durable_after_a_retry() -> None:
+    for seed in range(10):
+        files = SimulatedFiles(Random(seed), lambda: 0)
+        files.make_directory(LOG)
+        files.write_back()
+        files.has_io_error = lambda path: True
+        with pytest.raises(StorageError):
+            quarantine(files, LOG, marker_path(LOG))
+        files.has_io_error = None
+        quarantine(files, LOG, marker_path(LOG))
+        files.lose_power()
+        assert files.list_directory(LOG) is None
 
 
 def test_only_copy_stays_in_place_when_it_is_corrupt(start) -> None:
