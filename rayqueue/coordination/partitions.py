@@ -93,12 +93,12 @@ def _next_elr(state: ClusterState, partition: PartitionRecord, isr: list[int]) -
     return sorted({*partition.elr, *partition.isr} - set(isr))
 
 
-def clear_elrs(partitions: Iterable[PartitionRecord]) -> list[PartitionRecord]:
-    """Empties the ELRs after a change of `min.insync.replicas`, under which the high watermark may advance.
+def clear_elrs(partitions: Iterable[PartitionRecord], min_insync_replicas: int) -> list[PartitionRecord]:
+    """Empties the ELR of each partition whose high watermark can advance under a new `min.insync.replicas`.
 
-    A partition without a leader keeps its ELR. It commits nothing, and it may have no other replica to elect.
+    The other partitions keep their ELRs, which may have the only replicas with all committed records.
     """
-    return [_changed(partition, elr=[]) for partition in partitions if partition.elr and partition.leader != NO_LEADER]
+    return [_changed(one, elr=[]) for one in partitions if one.elr and len(one.isr) >= min_insync_replicas]
 
 
 def _rank_leaders(
@@ -595,7 +595,7 @@ def complete_reassignment(state: ClusterState, partition: PartitionRecord) -> li
     if new_minimum == old_minimum:
         return [record]
     # The `ConfigRecord` removes an override that is not set. It makes the replica actors reload the topic's settings.
-    others = clear_elrs(other for other in topic.partitions if other is not partition)
+    others = clear_elrs((other for other in topic.partitions if other is not partition), new_minimum)
     return [record, ConfigRecord(topic.topic_id, MIN_INSYNC_REPLICAS, None), *others]
 
 

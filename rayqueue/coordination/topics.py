@@ -26,6 +26,7 @@ from rayqueue.coordination.metadata import (
     RemoveTopicRecord,
     Topic,
     TopicRecord,
+    effective_configs,
 )
 from rayqueue.coordination.partitions import check_min_insync, clear_elrs
 from rayqueue.coordination.placement import PORT_MAX, ReplicaPlacer
@@ -299,7 +300,8 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
     changed = [name for name in sorted(changes) if overrides.get(name) != topic.overrides.get(name)]
     records: list[Record] = [ConfigRecord(topic.topic_id, name, overrides.get(name)) for name in changed]
     if MIN_INSYNC_REPLICAS in changed:
-        records += clear_elrs(topic.partitions)
+        effective = effective_configs(overrides, state.topic_defaults, topic.smallest_factor)
+        records += clear_elrs(topic.partitions, int(effective[MIN_INSYNC_REPLICAS]))
     waits = {topic.name: _hosting_actors(state, topic).copy}
     progress = "The settings were changed, but they are not in effect on every replica yet."
     return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)

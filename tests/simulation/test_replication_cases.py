@@ -364,7 +364,7 @@ def test_only_copy_stays_in_place_when_it_is_corrupt(start) -> None:
     assert log_of(leader).end_offset == 1 and not has_quarantine(leader)
 
 
-def test_leaderless_partition_recovers_after_a_change_of_min_insync_replicas(start) -> None:
+def test_raising_min_insync_replicas_keeps_the_eligible_replicas(start) -> None:
     cluster = start()
     leader, *followers = cluster.roles
     cluster.produce(cluster.records(1))
@@ -372,8 +372,6 @@ def test_leaderless_partition_recovers_after_a_change_of_min_insync_replicas(sta
         follower.kill()
     cluster.wait(lambda: cluster.record.elr)
     leader.lose_disk()
-    leader.start()
-    cluster.wait(lambda: not cluster.record.isr)
     cluster.coordinator.call(AlterConfigRequest(TOPIC, {"min.insync.replicas": "3"}))
     cluster.run_for(1.0)
     cluster.start_brokers()
