@@ -90,7 +90,8 @@ test-slow: $(DEV)
 
 CORES := client coordination groups replication
 coverage: $(DEV)
-	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) tests/scenarios $(ARGS)
+	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) \
+	  tests/scenarios tests/simulation tests/wire $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 
 # Runs every test except the chaos suite, then SEEDS simulations starting at SEED. RAYQUEUE_SOAK multiplies the number
