@@ -1343,7 +1343,7 @@ class Partition:
             delete: Whether to delete the files.
 
         Returns:
-            A task whose result is whether everything that was written is now on disk.
+            A task whose result is whether the files are deleted, or else whether all written records are on disk.
         """
         self._closed = error
         self._end_role()
@@ -1364,7 +1364,7 @@ class Partition:
             except StorageError as error:
                 logger.error("Failed to %s the log of partition %s: %s", "delete" if delete else "close", self, error)
                 return False
-        return log is not None and not log.failed
+        return delete or (log is not None and not log.failed)
 
 
 def _last_epoch(log: Log) -> int:

@@ -114,6 +114,7 @@ class ReplicaManager:
         self._opening: dict[asyncio.Task[None], None] = {}
         self._when_opened: list[Callable[[], None]] = []
         self._closing: dict[PartitionKey, asyncio.Task[bool]] = {}
+        self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed.
         self._cleaning: asyncio.Task[None] | None = None
         self._cleaner_retry_s: dict[Partition, float] = {}
         self._cleaner_bucket = TokenBucket(context.config.log_cleaner_io_max_bytes_per_second, time.monotonic)
@@ -335,6 +336,7 @@ class ReplicaManager:
             self.partitions[key].update(assignment)
             return
         directory = partition_directory(self._directory, topic.name, *key)
+        self._undeleted.pop(key, None)
         partition = self.partitions[key] = Partition(
             self.context,
             self._controller,
@@ -369,11 +371,21 @@ class ReplicaManager:
         partition = self.partitions.pop(key, None)
         if partition is not None:
             self._cleaner_retry_s.pop(partition, None)
-            self._track_closing(key, partition.close(error, delete))
+            self._track_closing(key, partition.close(error, delete), partition.directory if delete else None)
 
-    def _track_closing(self, key: PartitionKey, task: asyncio.Task[bool]) -> None:
+    def _track_closing(self, key: PartitionKey, task: asyncio.Task[bool], deleted_directory: str | None) -> None:
         self._closing[key] = task
-        task.add_done_callback(lambda _: self._closing.get(key) is task and self._closing.pop(key))
+        task.add_done_callback(partial(self._closed, key, deleted_directory))
+
+    def _closed(self, key: PartitionKey, deleted_directory: str | None, task: asyncio.Task[bool]) -> None:
+        if self._closing.get(key) is task:
+            del self._closing[key]
+            has_failed = not task.cancelled() and task.exception() is None and not task.result()
+            if has_failed and deleted_directory is not None and key not in self.partitions:
+                self._undeleted[key] = deleted_directory
+
+    def _start_deleting(self, key: PartitionKey, directory: str) -> None:
+        self._track_closing(key, self.context.spawn(self._delete_stray_log(directory)), directory)
 
     def _delete_stray_logs(self, state: ClusterState) -> None:
         """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
@@ -387,7 +399,7 @@ class ReplicaManager:
         for match in filter(None, map(_DIRECTORY_NAME.fullmatch, sorted(names))):
             key = bytes.fromhex(match["topic_id"]), int(match["partition"])
             if key not in self._closing and self._is_stray(state, key):
-                self._track_closing(key, self.context.spawn(self._delete_stray_log(os.path.join(parent, match["log"]))))
+                self._start_deleting(key, os.path.join(parent, match["log"]))
 
     def _is_stray(self, state: ClusterState, key: PartitionKey) -> bool:
         broker_id, topic = self.context.broker_id, state.topics_by_id.get(key[0])
@@ -416,6 +428,8 @@ class ReplicaManager:
         context = self.context
         while not self._stopping:
             await asyncio.sleep(context.config.log_retention_check_interval_ms / 1000)
+            while self._undeleted and not self._stopping:
+                self._start_deleting(*self._undeleted.popitem())
             partitions = list(self.partitions.values())
             for start in range(0, len(partitions), PARTITIONS_PER_STEP):
                 step = partitions[start : start + PARTITIONS_PER_STEP]

@@ -79,8 +79,8 @@ def test_restarted_cluster_keeps_its_topics_and_still_tolerates_a_lost_coordinat
     assert env.admin.list_topics() == sorted([before, after])
 
 
-def test_oversized_metadata_change_is_rejected_and_later_changes_succeed(env: Env):
-    with pytest.raises(errors.RecordTooLarge):
+def test_oversized_schema_is_rejected_and_later_changes_succeed(env: Env):
+    with pytest.raises(errors.SchemaMismatch):
         env.topic(schema=pa.schema([pa.field("x" * (13 << 20), pa.int64())]))
     created = env.topic()
     assert env.admin.list_topics() == [created]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from pathlib import Path
 
+from rayqueue.storage.files import OsFiles
 from rayqueue.storage.log import Log
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
@@ -73,3 +75,17 @@ def test_replica_that_is_elected_during_a_failing_truncation_resigns(start_clust
     env.wait_for_isr(topic)
     env.fill(topic, 1, start=1)
     assert env.read_numbers(topic) == [0, 1]
+
+
+def test_deletion_that_failed_is_retried(start_cluster, monkeypatch):
+    env = start_cluster(brokers=1, config={"log.retention.check.interval.ms": 50})
+    topic = env.topic()
+    env.fill(topic, 1)
+
+    def fail_once(*_) -> None:
+        monkeypatch.undo()
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(OsFiles, "sync_directory", fail_once)
+    env.admin.delete_topic(topic)
+    wait_until(lambda: not list(env.cluster.data_dir.glob(f"0/partitions/{topic}-*")))

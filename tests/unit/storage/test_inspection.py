@@ -111,7 +111,7 @@ def test_salvage_loses_at_most_the_batch_with_a_flipped_bit(data: st.DataObject,
     with scratch() as broker:
         directory = log_directory(broker)
         write_log(directory, flushed=True)
-        path = data.draw(st.sampled_from(segment_files(directory)), "file")
+        path = data.draw(st.sampled_from(segment_files(directory)), label="file")
         flip_bit(path, data.draw(st.integers(0, path.stat().st_size - 1)), data.draw(st.integers(0, 7)))
         if without_index:
             path.with_suffix(".index").unlink()

@@ -196,7 +196,7 @@ def test_one_flipped_bit_never_changes_or_silently_removes_a_record(data, flushe
     with scratch() as broker:
         directory = log_directory(broker)
         write_log(directory, flushed)
-        path = data.draw(st.sampled_from(sorted(directory.iterdir())), "file")
+        path = data.draw(st.sampled_from(sorted(directory.iterdir())), label="file")
         flip_bit(path, data.draw(st.integers(0, path.stat().st_size - 1)), data.draw(st.integers(0, 7)))
         before = contents(broker)
         try:
