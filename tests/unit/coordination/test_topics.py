@@ -17,6 +17,7 @@ from rayqueue.errors import (
     InvalidPartitions,
     InvalidReplicationFactor,
     InvalidTopic,
+    RecordTooLarge,
     RequestTimeout,
     SchemaMismatch,
     TopicAlreadyExists,
@@ -468,3 +469,10 @@ def test_snapshot_includes_group_coordinators(cluster: Harness) -> None:
     image = MetadataImage.load(cluster.controller.image.dump(), cluster.config.topic_defaults)
     assert dump(image.state) == dump(cluster.state)
     assert image.is_superseded((0, GROUPS), "g0.0") and not image.is_superseded((0, -1), "g0.0")
+
+
+def test_oversized_metadata_change_is_rejected_and_changes_nothing(cluster: Harness, monkeypatch) -> None:
+    monkeypatch.setattr("rayqueue.coordination.controller.COMMAND_BYTES_MAX", 2000)
+    with pytest.raises(RecordTooLarge):
+        cluster.call(create(spec("t", 1000)))
+    assert not cluster.create("t").results[0].error
