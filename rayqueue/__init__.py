@@ -113,7 +113,7 @@ def _find_actors(path: list[str]) -> None:
     """
     here = path[0]
     root = os.path.dirname(here)
-    if not os.path.isdir(os.path.join(here, "actors")) and os.path.isfile(os.path.join(root, "actors", "driver.py")):
+    if not os.path.isdir(os.path.join(here, "actors")) and os.path.isfile(os.path.join(root, "actors", "broker.py")):
         path.append(root)
 
 
