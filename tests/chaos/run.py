@@ -21,7 +21,7 @@ from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.waiting import NotYet, pause, until
 from tests.chaos.world import World
-from tests.simulation.framework import commit
+from tests.simulation.framework import current_commit
 
 TOPIC = "chaos"
 TOPIC_CONFIG = {"segment.bytes": 64 * 1024, "max.message.bytes": 4096}
@@ -70,7 +70,7 @@ PLANTED: dict[str, tuple[str, dict[str, int]]] = {
 
 def run(settings: Settings, directory: Path, say: Callable[[str], None], started: Callable[[], None]) -> Report:
     """Everything is below `directory`. started: called after each start of Ray, which takes signals for itself."""
-    report = Report(settings.seed, commit(), asdict(settings))
+    report = Report(settings.seed, current_commit(), asdict(settings))
     begun = time.monotonic()
     acks, topic_config = PLANTED[settings.planted]
     say("starting Ray with three nodes, and rayqueue on it")

@@ -563,7 +563,7 @@ class Result(msgspec.Struct, kw_only=True):
         if not self.problem:
             return line + "ok"
         command = f"python -m tests.simulation {self.seed} --only {self.simulation} -v"
-        return f"{line}FAILED at commit {_current_commit()}: {self.problem}\nTo reproduce: {command}"
+        return f"{line}FAILED at commit {current_commit()}: {self.problem}\nTo reproduce: {command}"
 
 
 def problem_of(trace: Trace, *phases: Callable[[], None]) -> str:
@@ -579,7 +579,7 @@ def problem_of(trace: Trace, *phases: Callable[[], None]) -> str:
     return ""
 
 
-def _current_commit() -> str:
+def current_commit() -> str:
     command = ["git", "describe", "--always", "--dirty"]
     done = subprocess.run(command, cwd=Path(__file__).resolve().parent, capture_output=True, text=True, check=False)
     return done.stdout.strip() or "unknown"
