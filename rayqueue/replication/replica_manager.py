@@ -55,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 # The loop validates this many bytes of a request itself, because a thread switch would cost more than the work. Larger
 # requests go to the validation pool. So do compressed batches, whose size does not show how much work they are.
-MAX_INLINE_VALIDATION_BYTES = 1 << 20
+MAX_INLINE_VALIDATION_BYTES = 4 << 20
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
 CLEANER_RETRY_S = 60.0
