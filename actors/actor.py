@@ -19,6 +19,7 @@ import ssl
 import threading
 import time
 import uuid
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -87,7 +88,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-class Actor(Generic[Options]):
+class Actor(ABC, Generic[Options]):
     """A server process with an event loop, a lock, a listener and a status.
 
     A subclass implements `run` and calls `start` at the end of its constructor. Other threads may use only `start`,
@@ -155,9 +156,9 @@ class Actor(Generic[Options]):
 
     # Methods for subclasses to override
 
+    @abstractmethod
     async def run(self) -> None:
         """Brings the actor up. The task is cancelled when the actor stops. The loop continues if it returns."""
-        raise NotImplementedError
 
     async def close(self) -> None:
         """Releases the subclass's resources, also after an incomplete start.
@@ -245,7 +246,7 @@ class Actor(Generic[Options]):
         self.ready.set()
 
     def set_waiting(self, reason: RayQueueError, level: int = logging.WARNING) -> None:
-        """Reports a condition that may pass by itself. `rayqueue.start` raises `reason` if it does not."""
+        """Reports a problem that may be temporary. `rayqueue.start` raises `reason` if the problem persists."""
         self._set_problem("waiting", reason, level)
 
     def set_failed(self, error: BaseException) -> None:
@@ -491,9 +492,9 @@ class BrokerActor(Actor[BrokerOptions]):
 
     # Methods for subclasses to override
 
+    @abstractmethod
     def registered_incarnation(self, state: ClusterState) -> str | None:
         """Returns the incarnation that is registered in this actor's place, or None if there is none."""
-        raise NotImplementedError
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         """Handles a change of the metadata. The first call is made when the metadata contains the registration.

@@ -1,7 +1,7 @@
 """The `GroupCoordinator` actor, which serves the consumer groups of the shards that its broker leads.
 
-The actor has no data of its own. It loads each shard from its partition of the offsets topic, and feeds the shard's
-state machine (`rayqueue.groups.coordinator`) with requests, commits, metadata and time.
+The actor stores all its state in the offsets topic, and loads each shard from one partition of it. It passes requests,
+commits, metadata and the time to the shard's state machine (`rayqueue.groups.coordinator`).
 """
 
 from __future__ import annotations

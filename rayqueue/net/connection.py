@@ -9,6 +9,7 @@ import asyncio
 import logging
 import ssl
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -62,7 +63,7 @@ def _receive_buffer() -> memoryview:
     return cast(memoryview, _per_thread.buffer)
 
 
-class Connection(asyncio.BufferedProtocol):
+class Connection(asyncio.BufferedProtocol, ABC):
     """Splits a byte stream into frames, and applies flow control in both directions.
 
     Small frames are parsed in the loop's shared receive buffer. The kernel writes a large frame directly into memory
@@ -89,13 +90,13 @@ class Connection(asyncio.BufferedProtocol):
         self._close_callbacks: list[Callable[[], None]] = []
         self._drain_callbacks: dict[Callable[[], None], None] = {}
 
+    @abstractmethod
     def frame_received(self, frame: memoryview, copy: bool) -> None:
         """Handles one frame. If `copy` is true, the frame's memory is reused after the call."""
-        raise NotImplementedError
 
+    @abstractmethod
     def frame_rejected(self, error: RayQueueError) -> None:
         """Closes the connection because the peer violated the protocol."""
-        raise NotImplementedError
 
     def admit_large_frame(self, size: int) -> bool:
         """Returns whether a large frame may be read now. A subclass that returns False must pause reading."""

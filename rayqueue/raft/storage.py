@@ -23,7 +23,7 @@ the two reasons for an invalid frame:
 * If a marker follows it, durable data is *corrupt*. A voter that has forgotten a vote or an entry could break Raft's
   safety, so it must not continue under the same identity. See `open_or_rejoin`.
 
-A marker has no fsync of its own. If a power failure loses the last marker and the last frame is also corrupted before
+A marker is not synced separately. If a power failure loses the last marker and the last frame is also corrupted before
 the restart, recovery mistakes that frame for a torn tail.
 """
 

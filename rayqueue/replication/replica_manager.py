@@ -254,7 +254,7 @@ class ReplicaManager:
             if for_follower:
                 return log.read_for_follower(offset, max_bytes, log.end_offset)
             if 0 <= end < high_watermark:
-                # The batch that contains `end` is returned by itself.
+                # If no batch ends below `end`, only the batch that contains `end` is returned.
                 return log.read(offset, max_bytes, end) or log.read(offset, 1, high_watermark)
             return log.read(offset, max_bytes, high_watermark)
 
