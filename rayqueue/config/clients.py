@@ -67,6 +67,15 @@ _COMMON = (
         "The cluster's access token. If it is not set, the client reads `RAYQUEUE_TOKEN` or gets the token through "
         "Ray.",
     ),
+    Setting(
+        "security.protocol",
+        "PLAINTEXT",
+        lambda value: one_of("PLAINTEXT", "SSL")(str(value).upper()),
+        "Protocol of the connections to the cluster: `PLAINTEXT`, or `SSL` for TLS.",
+    ),
+    Setting("ssl.ca.location", None, optional(text), "Path of the PEM file with the CA certificates to trust."),
+    Setting("ssl.certificate.location", None, optional(text), "Path of the PEM file with the client's certificate."),
+    Setting("ssl.key.location", None, optional(text), "Path of the PEM file with the client's private key."),
     Setting("client.id", "rayqueue", text, "Name that identifies this client in broker logs and group descriptions."),
     Setting(
         "request.timeout.ms",
@@ -256,6 +265,8 @@ CONSUMER_SETTINGS = table(
         integer(1024),
         "Maximum amount of data to prefetch from one partition, in bytes.",
     ),
+    Setting("exclude.internal.topics", True, boolean, "Whether subscription patterns skip internal topics."),
+    Setting("enable.auto.offset.store", True, boolean, "Whether returned records are marked for the next commit."),
     Setting("check.crcs", True, boolean, "Whether to verify the CRC32C checksum of each batch."),
     Setting(
         "mapped.reads",
@@ -356,6 +367,10 @@ class CommonConfig:
     bootstrap_servers: str
     cluster: str
     token: str | None = field(repr=False)
+    security_protocol: str
+    ssl_ca_location: str | None
+    ssl_certificate_location: str | None
+    ssl_key_location: str | None
     client_id: str
     request_timeout_ms: int
     retry_backoff_ms: int
@@ -449,6 +464,8 @@ class ConsumerConfig(CommonConfig):
     fetch_max_wait_ms: int
     fetch_max_bytes: int
     max_partition_fetch_bytes: int
+    exclude_internal_topics: bool
+    enable_auto_offset_store: bool
     check_crcs: bool
     mapped_reads: bool
     value_deserializer: Any

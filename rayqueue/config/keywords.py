@@ -18,6 +18,10 @@ class AdminKeywords(TypedDict, total=False):
     bootstrap_servers: str | Sequence[str]
     cluster: str
     token: str | None
+    security_protocol: str
+    ssl_ca_location: str | None
+    ssl_certificate_location: str | None
+    ssl_key_location: str | None
     client_id: str
     request_timeout_ms: int
     retry_backoff_ms: int
@@ -54,6 +58,8 @@ class ConsumerKeywords(AdminKeywords, total=False):
     fetch_max_wait_ms: int
     fetch_max_bytes: int
     max_partition_fetch_bytes: int
+    exclude_internal_topics: bool
+    enable_auto_offset_store: bool
     check_crcs: bool
     mapped_reads: bool
     value_deserializer: Deserializer | None
