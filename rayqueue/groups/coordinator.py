@@ -648,7 +648,7 @@ class GroupCoordinatorShard:
             return self._join(group, request)
         if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
             return self._leave(group, request)
-        records = group.heartbeat(request)
+        records = group.heartbeat(request) + offsets.record_subscriptions(group, request, self._wall_ms)
         self._write_if_small(records, InvalidGroup)
         self._renew_session(group, member_id)
         if records:
@@ -657,7 +657,8 @@ class GroupCoordinatorShard:
 
     def _join(self, group: ConsumerGroup, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
         predecessor_id = group.static_members.get(request.instance_id, request.member_id)
-        self._write_if_small(group.join(request, self._config.max_group_size), InvalidGroup)
+        records = group.join(request, self._config.max_group_size)
+        self._write_if_small(records + offsets.record_subscriptions(group, request, self._wall_ms), InvalidGroup)
         group = self.state.groups[group.group_id]  # The records may have created it.
         self._renew_session(group, request.member_id).sent_epoch = NO_EPOCH
         if predecessor_id != request.member_id:
@@ -826,7 +827,8 @@ class GroupCoordinatorShard:
             expired = offsets.expired_offsets(group, self._topics, cutoff_ms)
             if not group.members and len(expired) == len(group.offsets):
                 return offsets.delete_group(group)
-            return offsets.offset_tombstones(group, expired)
+            unused = offsets.expired_subscriptions(group, cutoff_ms)
+            return offsets.offset_tombstones(group, expired) + offsets.subscription_tombstones(group, unused)
 
         self._timers.set(("retention",), self._now_ms + self._config.retention_check_interval_ms)
         self._clean_up(("retention",), tombstones)

@@ -36,6 +36,7 @@ from rayqueue.groups.records import (
     CurrentAssignmentKey,
     GroupKey,
     GroupMetadata,
+    InitialPartitions,
     MemberKey,
     MemberMetadata,
     OffsetAndMetadata,
@@ -43,6 +44,7 @@ from rayqueue.groups.records import (
     OwnerKey,
     Record,
     ShardOwner,
+    SubscriptionKey,
     TargetAssignment,
     TargetAssignmentKey,
     pack_epochs,
@@ -79,6 +81,7 @@ class ConsumerGroup:
         target: The target assignment of each member.
         current: The current assignment of each member.
         offsets: The committed offsets.
+        subscriptions: The initial partitions of each topic name and pattern that the group has subscribed to.
         owners: An index of the member that owns each partition, whether it is assigned or being revoked.
         target_owners: An index of the member whose target assignment contains each partition.
         static_members: An index of the member id for each instance id.
@@ -91,6 +94,7 @@ class ConsumerGroup:
         self.target: dict[str, frozenset[GroupPartition]] = {}
         self.current: dict[str, MemberAssignment] = {}
         self.offsets: dict[GroupPartition, OffsetAndMetadata] = {}
+        self.subscriptions: dict[str, InitialPartitions] = {}
         self.owners: dict[GroupPartition, str] = {}
         self.target_owners: dict[GroupPartition, str] = {}
         self.static_members: dict[str, str] = {}
@@ -98,7 +102,8 @@ class ConsumerGroup:
     @property
     def exists(self) -> bool:
         """Whether the log has any live record of this group."""
-        return bool(self.metadata is not NO_METADATA or self.members or self.target or self.current or self.offsets)
+        tables = self.members, self.target, self.current, self.offsets, self.subscriptions
+        return self.metadata is not NO_METADATA or any(tables)
 
     @property
     def needs_assignment(self) -> bool:
@@ -404,6 +409,10 @@ class ShardState:
                 group.replay_target(key.member_id, value)
             case MemberKey():
                 group.replay_member(key.member_id, value)
+            case SubscriptionKey() if value is None:
+                group.subscriptions.pop(key.expression, None)
+            case SubscriptionKey():
+                group.subscriptions[key.expression] = value
             case GroupKey():
                 group.metadata = NO_METADATA if value is None else value
         if value is None and not group.exists:
@@ -456,6 +465,7 @@ def _member_metadata(request: GroupHeartbeatRequest, previous: MemberMetadata | 
         topics=sorted(set(request.topics or ())),
         assignor=request.assignor,
         join_epoch=previous.join_epoch if previous else epoch,
+        expressions=sorted({subscription.expression for subscription in request.subscriptions}),
     )
 
 

@@ -1,6 +1,12 @@
 """Committed offsets: the rules for committing, fetching, deleting and expiring them.
 
 The functions change nothing. They return the records for the change.
+
+A member starts a partition without a committed offset at its `auto.offset.reset`. With "latest", it would skip the
+records that reached a new partition before the group did. The group therefore stores the partitions that existed when
+it first subscribed to a topic name or a pattern. Every other partition is new and is read from its beginning. This one
+rule covers added partitions, topics that are created later or again, and topics that start to match a pattern. The
+stored partitions outlive the members, and expire like an offset.
 """
 
 from __future__ import annotations
@@ -19,10 +25,11 @@ from rayqueue.errors import (
 )
 from rayqueue.groups.assignors import Topics
 from rayqueue.groups.group import NO_METADATA, ConsumerGroup, check_id
-from rayqueue.groups.records import GroupKey, OffsetAndMetadata, OffsetKey, Record
+from rayqueue.groups.records import GroupKey, InitialPartitions, OffsetAndMetadata, OffsetKey, Record, SubscriptionKey
 from rayqueue.protocol.groups import (
     NO_OFFSET,
     CommittedOffset,
+    GroupHeartbeatRequest,
     GroupPartition,
     OffsetCommitRequest,
     OffsetCommitResponse,
@@ -62,8 +69,7 @@ def commit_offsets(
             _check_offset(offset, max_metadata_bytes)
             if request.member_id:
                 _check_ownership(group, request, partition, names)
-            else:
-                _check_exists(partition, topics, names)
+            _check_exists(partition, topics, names)  # A member owns a deleted partition until it releases it.
         except RayQueueError as error:
             response.errors[index], response.messages[index] = error.code, str(error)
             continue
@@ -141,6 +147,39 @@ def _is_superseded(stored: OffsetAndMetadata | None, committer_id: str, sequence
     return stored.committer_id == committer_id and sequence < stored.sequence
 
 
+# New partitions
+
+
+def record_subscriptions(group: ConsumerGroup, request: GroupHeartbeatRequest, wall_ms: int) -> list[Record]:
+    """Stores the initial partitions of the names and patterns that the group does not know yet.
+
+    The member reports them, because only it knows what existed when the application subscribed. The coordinator's own
+    metadata can be older or newer than that.
+    """
+    unknown = [entry for entry in request.subscriptions if entry.expression not in group.subscriptions]
+    if request.topics is None or not unknown:
+        return []
+    # A new partition of a topic that the group already reads stays new under another name or pattern.
+    subscribed, known = group.subscribed_topics() | group.subscriptions.keys(), _initial_counts(group)
+    records: list[Record] = []
+    for entry in unknown:
+        counts = {
+            topic.topic_id: known.get(topic.topic_id, 0) if topic.topic in subscribed else topic.partitions
+            for topic in entry.initial_topics
+        }
+        records.append((SubscriptionKey(group.group_id, entry.expression), InitialPartitions(counts, wall_ms)))
+    return records
+
+
+def _initial_counts(group: ConsumerGroup) -> dict[bytes, int]:
+    """Returns the number of partitions that each topic had at the group's earliest subscription, by topic id."""
+    counts: dict[bytes, int] = {}
+    for initial in group.subscriptions.values():
+        for topic_id, count in initial.counts.items():
+            counts[topic_id] = min(count, counts.get(topic_id, count))
+    return counts
+
+
 # Fetching
 
 
@@ -153,7 +192,15 @@ def fetch_offsets(group: ConsumerGroup, request: OffsetFetchRequest) -> OffsetFe
     if request.member_id:
         _check_member(group, request.member_id)
     partitions = sorted(group.offsets) if request.partitions is None else dict.fromkeys(request.partitions)
-    return OffsetFetchResponse(committed_offsets(group, partitions))
+    response = OffsetFetchResponse(committed_offsets(group, partitions))
+    if request.member_id and group.members[request.member_id].expressions:
+        counts = _initial_counts(group)
+        response.new_partitions = [
+            partition
+            for partition in partitions
+            if partition not in group.offsets and partition.partition >= counts.get(partition.topic_id, 0)
+        ]
+    return response
 
 
 def committed_offsets(group: ConsumerGroup, partitions: Iterable[GroupPartition]) -> list[CommittedOffset]:
@@ -173,7 +220,7 @@ def committed_offsets(group: ConsumerGroup, partitions: Iterable[GroupPartition]
 
 
 def delete_offsets(group: ConsumerGroup, partitions: list[GroupPartition], names: TopicNames) -> list[Record]:
-    """Deletes the offsets of some partitions (KIP-496).
+    """Deletes the offsets of some partitions (KIP-496), and the initial partitions of their topic names.
 
     Raises:
         GroupNotEmpty: A member subscribes to one of the topics.
@@ -185,7 +232,11 @@ def delete_offsets(group: ConsumerGroup, partitions: list[GroupPartition], names
             raise GroupNotEmpty(
                 f"Member {subscribers[name]!r} of group {group.group_id!r} is subscribed to {name}. Stop it first."
             )
-    return offset_tombstones(group, [partition for partition in partitions if partition in group.offsets])
+    topics = {names.get(partition.topic_id) for partition in partitions}
+    return [
+        *offset_tombstones(group, [partition for partition in partitions if partition in group.offsets]),
+        *subscription_tombstones(group, [name for name in sorted(group.subscriptions) if name in topics]),
+    ]
 
 
 def delete_group(group: ConsumerGroup) -> list[Record]:
@@ -199,6 +250,7 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
         hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""
         raise GroupNotEmpty(f"Group {group.group_id!r} has active members. Stop its consumers first.{hint}")
     records = offset_tombstones(group, sorted(group.offsets))
+    records += subscription_tombstones(group, sorted(group.subscriptions))
     if group.metadata is not NO_METADATA:
         records.append((GroupKey(group.group_id), None))
     return records
@@ -207,6 +259,23 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
 def offset_tombstones(group: ConsumerGroup, partitions: Iterable[GroupPartition]) -> list[Record]:
     """Returns the records that delete the offsets of these partitions."""
     return [(OffsetKey(group.group_id, partition.topic_id, partition.partition), None) for partition in partitions]
+
+
+def subscription_tombstones(group: ConsumerGroup, expressions: Iterable[str]) -> list[Record]:
+    """Returns the records that delete the initial partitions of these names and patterns."""
+    return [(SubscriptionKey(group.group_id, expression), None) for expression in expressions]
+
+
+def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:
+    """Returns the names and patterns whose initial partitions have expired, by the rule of `expired_offsets`."""
+    if group.metadata.empty_since_ms > cutoff_ms:
+        return []
+    used = {expression for member in group.members.values() for expression in member.expressions}
+    return [
+        expression
+        for expression, initial in group.subscriptions.items()
+        if initial.subscribed_ms <= cutoff_ms and expression not in used
+    ]
 
 
 def expired_offsets(group: ConsumerGroup, topics: Topics, cutoff_ms: int) -> list[GroupPartition]:

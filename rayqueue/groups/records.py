@@ -10,6 +10,7 @@ record without a value is a tombstone.
     ["member", group id, member id]            MemberMetadata
     ["target", group id, member id]            TargetAssignment
     ["current", group id, member id]           CurrentAssignment
+    ["subscription", group id, expression]     InitialPartitions
     ["offset", group id, topic id, partition]  OffsetAndMetadata
 
 The topic is compacted, so the state is the last value of each key. The order of different keys does not matter.
@@ -62,6 +63,11 @@ class CurrentAssignmentKey(_Array, tag="current", frozen=True):
     member_id: str
 
 
+class SubscriptionKey(_Array, tag="subscription", frozen=True):
+    group_id: str
+    expression: str
+
+
 class OffsetKey(_Array, tag="offset", frozen=True):
     group_id: str
     topic_id: bytes
@@ -112,6 +118,7 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
         topics: The subscribed topics, sorted.
         join_epoch: The group epoch at which the member joined.
         left_temporarily: Whether this is a static member that has stopped. It remains until its session expires.
+        expressions: The topic names and patterns from which the member derived `topics`, sorted.
     """
 
     instance_id: str
@@ -124,6 +131,19 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
     assignor: str
     join_epoch: int
     left_temporarily: bool = False
+    expressions: list[str] = []
+
+
+class InitialPartitions(_Array, tag=VERSION, frozen=True):
+    """The partitions that matched a topic name or a pattern when the group first subscribed to it.
+
+    Attributes:
+        counts: The number of partitions by topic id.
+        subscribed_ms: The wall-clock time of that subscription.
+    """
+
+    counts: dict[bytes, int]
+    subscribed_ms: int
 
 
 class TopicPartitions(_Array, frozen=True):
@@ -177,8 +197,25 @@ class OffsetAndMetadata(_Array, tag=VERSION, frozen=True):
     sequence: int = 0
 
 
-Key = OwnerKey | BarrierKey | GroupKey | MemberKey | TargetAssignmentKey | CurrentAssignmentKey | OffsetKey
-Value = ShardOwner | GroupMetadata | MemberMetadata | TargetAssignment | CurrentAssignment | OffsetAndMetadata
+Key = (
+    OwnerKey
+    | BarrierKey
+    | GroupKey
+    | MemberKey
+    | TargetAssignmentKey
+    | CurrentAssignmentKey
+    | SubscriptionKey
+    | OffsetKey
+)
+Value = (
+    ShardOwner
+    | GroupMetadata
+    | MemberMetadata
+    | TargetAssignment
+    | CurrentAssignment
+    | InitialPartitions
+    | OffsetAndMetadata
+)
 Record = tuple[Key, Value | None]
 EncodedRecord = tuple[bytes, bytes | None]
 
@@ -195,6 +232,7 @@ _VALUE_DECODERS: dict[type, Any] = {
     MemberKey: msgspec.msgpack.Decoder(MemberMetadata).decode,
     TargetAssignmentKey: msgspec.msgpack.Decoder(TargetAssignment).decode,
     CurrentAssignmentKey: msgspec.msgpack.Decoder(CurrentAssignment).decode,
+    SubscriptionKey: msgspec.msgpack.Decoder(InitialPartitions).decode,
     OffsetKey: msgspec.msgpack.Decoder(OffsetAndMetadata).decode,
 }
 

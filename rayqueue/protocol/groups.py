@@ -77,6 +77,21 @@ class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
 # Membership
 
 
+class InitialTopic(msgspec.Struct, array_like=True, frozen=True):
+    """A topic that existed when a consumer subscribed, and its number of partitions at that time."""
+
+    topic_id: TopicId
+    topic: Name
+    partitions: int
+
+
+class Subscription(msgspec.Struct, array_like=True, frozen=True):
+    """A topic name or a pattern, and the topics that matched it when the consumer subscribed."""
+
+    expression: Name
+    initial_topics: LongList[InitialTopic]
+
+
 class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     """Keeps a member's session alive. A member sends it periodically, and immediately after a change.
 
@@ -96,6 +111,8 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
         assignor: The member's vote for the group's assignor: "uniform", "range", or "" to abstain.
         owned: The partitions that the member owns, including revoked ones that it has not released yet. The
             coordinator ignores this field unless `member_epoch` is the current one.
+        subscriptions: The names and patterns from which the member derived `topics`. The group stores the first report
+            of each, to recognize the partitions that are created later.
     """
 
     group_id: Name
@@ -110,6 +127,7 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     topics: LongList[Name] | None = None
     assignor: Name = ""
     owned: LongList[GroupPartition] | None = None
+    subscriptions: LongList[Subscription] = []
 
 
 class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
@@ -200,9 +218,15 @@ class OffsetFetchRequest(msgspec.Struct, array_like=True):
 
 
 class OffsetFetchResponse(msgspec.Struct, array_like=True):
-    """Has one offset for each requested partition. A partition that is requested again is not repeated."""
+    """Has one offset for each requested partition. A partition that is requested again is not repeated.
+
+    Attributes:
+        new_partitions: The requested partitions that have no committed offset and were created after the group
+            subscribed. The member must read them from the beginning. The list is empty in a response to a non-member.
+    """
 
     offsets: list[CommittedOffset]
+    new_partitions: list[GroupPartition] = []
 
 
 # Administration

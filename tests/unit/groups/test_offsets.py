@@ -13,9 +13,11 @@ from rayqueue.protocol.groups import (
     DeleteGroupRequest,
     DescribeGroupRequest,
     GroupPartition,
+    InitialTopic,
     ListGroupsRequest,
     OffsetCommitRequest,
     OffsetFetchRequest,
+    Subscription,
 )
 from tests.unit.groups.harness import OK, Member, Shard, join_all, stabilize, topic, topic_id
 
@@ -227,3 +229,86 @@ def test_only_offsets_of_unsubscribed_topics_can_be_deleted():
         shard.call(DeleteGroupRequest("g", [GroupPartition(U, 0)]))
     shard.call(DeleteGroupRequest("g", [GroupPartition(T, 0), GroupPartition(T, 1)]))
     assert shard.offsets() == {("u", 0): 1}
+
+
+def test_commit_for_a_deleted_topic_is_rejected_although_the_member_has_not_released_it():
+    shard = Shard({"t": 1})
+    member = only_member(shard, "t")
+    shard.step(TopicsChanged({"t": topic("recreated", [1])}))
+    assert member.commit({("t", 0): 50}) == [errors.UnknownTopicOrPartition.code]
+    assert shard.offsets() == {}
+
+
+# New partitions
+
+
+def subscriber(shard: Shard, member_id: str, expression: str, **initial: int) -> Member:
+    """Joins a member that subscribed to `expression` when the matching topics had these numbers of partitions."""
+    topics = [InitialTopic(topic_id(name), name, count) for name, count in initial.items()]
+    names = list(initial) if expression.startswith("^") else [expression]
+    return join_all(Member(shard, member_id, *names, subscriptions=[Subscription(expression, topics)]))[0]
+
+
+def new_partitions(shard: Shard, member_id: str, name: str, count: int) -> list[int]:
+    partitions = [GroupPartition(topic_id(name), number) for number in range(count)]
+    return [new.partition for new in shard.call(OffsetFetchRequest("g", partitions, member_id)).new_partitions]
+
+
+def test_added_partitions_are_new_for_a_later_member_until_they_are_committed():
+    shard = Shard({"t": 1})
+    first = subscriber(shard, "a", "t", t=1)
+    shard.set_topics({"t": 3})
+    first.leave()
+    shard = shard.successor({"t": 3})
+    second = subscriber(shard, "b", "t", t=3)
+    assert new_partitions(shard, "b", "t", 3) == [1, 2]
+    assert new_partitions(shard, "", "t", 3) == []
+    assert shard.offsets() == {}
+    second.commit({("t", 1): 0})
+    assert new_partitions(shard, "b", "t", 3) == [2]
+
+
+def test_topic_that_is_created_later_or_again_is_new():
+    shard = Shard({"t": 2})
+    subscriber(shard, "a", "t", t=2)
+    subscriber(shard, "b", "u")
+    shard.step(TopicsChanged({"t": topic("recreated", [1, 1]), "u": topic("u", [1])}))
+    subscriber(shard, "c", "u", u=1)
+    assert new_partitions(shard, "a", "recreated", 2) == [0, 1]
+    assert new_partitions(shard, "c", "u", 1) == [0]
+
+
+def test_topic_that_starts_to_match_a_pattern_is_new_for_a_later_member():
+    shard = Shard({"t": 1})
+    subscriber(shard, "a", "^.", t=1)
+    shard.set_topics({"t": 1, "u": 2})
+    subscriber(shard, "b", "^.", t=1, u=2)
+    assert new_partitions(shard, "b", "t", 1) == []
+    assert new_partitions(shard, "b", "u", 2) == [0, 1]
+
+
+def test_partitions_stay_new_under_another_expression():
+    shard = Shard({"t": 2, "u": 1})
+    subscriber(shard, "a", "t")
+    subscriber(shard, "b", "^.", t=2, u=1)
+    assert new_partitions(shard, "b", "t", 2) == [0, 1]
+    assert new_partitions(shard, "b", "u", 1) == []
+
+
+@pytest.mark.parametrize("partitions", [None, [GroupPartition(T, 1)]], ids=["group", "offsets"])
+def test_deletion_forgets_the_initial_partitions(partitions):
+    shard = Shard({"t": 2})
+    subscriber(shard, "a", "t", t=1).leave()
+    shard.call(DeleteGroupRequest("g", partitions))
+    subscriber(shard, "b", "t", t=2)
+    assert new_partitions(shard, "b", "t", 2) == []
+
+
+def test_initial_partitions_expire_unless_a_member_subscribes():
+    shard = Shard({"t": 2, "u": 2}, offsets_retention_ms=1_000, retention_check_interval_ms=1_000)
+    subscriber(shard, "a", "t", t=1)
+    subscriber(shard, "b", "u", u=1).leave()
+    shard.advance(3_000)
+    subscriber(shard, "c", "u", u=2)
+    assert new_partitions(shard, "a", "t", 2) == [1]
+    assert new_partitions(shard, "c", "u", 2) == []
