@@ -33,7 +33,7 @@ from rayqueue.client.admin.topics import (
     split_specs,
     topic_spec,
 )
-from rayqueue.client.arguments import ByPartition, Partition, topic_names, whole
+from rayqueue.client.arguments import PartitionLike, PartitionMap, as_int64, topic_names
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, try_leaders
 from rayqueue.config.clients import AdminConfig
@@ -223,7 +223,7 @@ class AdminClient(AdminGroups):
             InvalidPartitions: The new total is not greater than the current number.
         """
         present = len(self._topic(name).partitions)
-        total = whole(partitions)
+        total = as_int64(partitions)
         if total is None or total <= present:
             raise InvalidPartitions(
                 f"Topic {name!r} has {present} partitions. The new total must be greater than that, not {partitions!r}."
@@ -303,7 +303,7 @@ class AdminClient(AdminGroups):
 
     # --- records ---------------------------------------------------------------------------------------------------
 
-    def delete_records(self, offsets: ByPartition[int] | Iterable[Partition]) -> dict[TopicPartition, int]:
+    def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offset in each partition (KIP-107).
 
         Args:
@@ -328,7 +328,7 @@ class AdminClient(AdminGroups):
         """Returns the brokers, the active coordinator, and the partitions that are offline or under-replicated."""
         return describe_cluster(self._metadata())
 
-    def elect_leaders(self, partitions: Iterable[Partition] | None = None, unclean: bool = False) -> int:
+    def elect_leaders(self, partitions: Iterable[PartitionLike] | None = None, unclean: bool = False) -> int:
         """Makes the preferred replica of each partition its leader, if that replica is in sync (KIP-460).
 
         The preferred replica is the first one in the partition's replica list. Use this method to spread the leaders
@@ -352,7 +352,7 @@ class AdminClient(AdminGroups):
         election.check(response)
         return int(response.moved)
 
-    def reassign_partitions(self, assignment: ByPartition[Sequence[int] | None], throttle: int | None = None) -> None:
+    def reassign_partitions(self, assignment: PartitionMap[Sequence[int] | None], throttle: int | None = None) -> None:
         """Starts moving partitions to other brokers, and returns without waiting for the move (KIP-455).
 
         The new replicas copy the log from the leader. When they are in sync, the removed replicas delete their data. A

@@ -10,16 +10,17 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 import pyarrow as pa
 
 from rayqueue.client.arguments import (
-    ByPartition,
-    Partition,
+    PartitionLike,
+    PartitionMap,
     column_names,
-    positive,
-    start_of,
-    timeout_of,
+    positive_int,
+    requested_offset,
+    split_arguments,
+    timeout_seconds,
+    topic_list,
     topic_partitions,
 )
 from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.consumer.arguments import split_arguments, topic_list
 from rayqueue.client.consumer.assignment import Assignment, Callback, stops
 from rayqueue.client.consumer.core.fetcher import COMMITTED
 from rayqueue.client.consumer.core.subscription import Subscription
@@ -147,7 +148,7 @@ class Consumer(Commits):
             self._assignment.clear()
             self._engine.perform()
 
-    def assign(self, partitions: Iterable[Partition] | Partition) -> None:
+    def assign(self, partitions: Iterable[PartitionLike] | PartitionLike) -> None:
         """Reads the given partitions, replacing the previous subscription or assignment.
 
         Each partition starts at its `offset`. Without an offset, it keeps its current position. If it has none, it
@@ -167,14 +168,14 @@ class Consumer(Commits):
             wanted = topic_partitions(partitions)
             if self._assignment.telling:
                 for tp in wanted:
-                    if start_of(tp) is not None:
+                    if requested_offset(tp) is not None:
                         self.seek(tp)
                 return
             self._reader.let_go()
             self._assignment.assign(wanted)
             self._fix_latest(*([COMMITTED] if self._config.auto_offset_reset == "latest" else []))
 
-    def unassign(self, partitions: Iterable[Partition] | Partition | None = None) -> None:
+    def unassign(self, partitions: Iterable[PartitionLike] | PartitionLike | None = None) -> None:
         """Stops reading the given partitions. Without an argument, it is the same as `unsubscribe`.
 
         Raises:
@@ -236,8 +237,10 @@ class Consumer(Commits):
             The records. The list is empty if the timeout expired.
         """
         with self._guard:
-            count = self._config.max_poll_records if num_messages is None else positive(num_messages, "num_messages")
-            return self._reader.consume(count, timeout_of(timeout))
+            count = (
+                self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
+            )
+            return self._reader.consume(count, timeout_seconds(timeout))
 
     def consume_arrow(
         self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
@@ -262,8 +265,8 @@ class Consumer(Commits):
             SchemaMismatch: The topic does not have one of the requested columns.
         """
         with self._guard:
-            count = None if max_records is None else positive(max_records, "max_records")
-            return self._reader.table(count, timeout_of(timeout), column_names(columns))
+            count = None if max_records is None else positive_int(max_records, "max_records")
+            return self._reader.table(count, timeout_seconds(timeout), column_names(columns))
 
     def __iter__(self) -> Iterator[Message]:
         """Yields records from the current position. The loop ends only if the consumer has `stop_at="latest"`."""
@@ -284,7 +287,7 @@ class Consumer(Commits):
         format: Literal["arrow", "pandas"] = "arrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
-        stop_at: Literal["latest"] | ByPartition[int] | None = None,
+        stop_at: Literal["latest"] | PartitionMap[int] | None = None,
     ) -> Iterator[Any]:
         """Yields non-empty tables with the same columns as `consume_arrow`.
 
@@ -299,7 +302,7 @@ class Consumer(Commits):
         if format not in ("arrow", "pandas"):
             raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
         wanted = column_names(columns)
-        count = None if max_records is None else positive(max_records, "max_records")
+        count = None if max_records is None else positive_int(max_records, "max_records")
         return self._batches(format, wanted, count, stop_at or self._stop_at)
 
     def _batches(self, format: str, columns: tuple[str, ...] | None, count: int | None, stop: Any) -> Iterator[Any]:
@@ -324,7 +327,7 @@ class Consumer(Commits):
                 self._reader.take_back()
             raise
 
-    def _freeze(self, stop_at: str | ByPartition[int] | None) -> Any:
+    def _freeze(self, stop_at: str | PartitionMap[int] | None) -> Any:
         if stop_at is None:
             return None
         if isinstance(stop_at, Mapping):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from rayqueue.client.arguments import timeout_of
+from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.producer.batches import Destination
 from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Chunk
 from rayqueue.client.producer.encoding.dicts import Encoding
@@ -303,7 +303,7 @@ class Producer:
             The number of records that are still in flight.
         """
         self._pipeline.cluster.check_process()
-        return self._pipeline.flush(timeout_of(timeout))
+        return self._pipeline.flush(timeout_seconds(timeout))
 
     def poll(self, timeout: float = 0) -> int:
         """Returns 0 immediately. It exists for compatibility with confluent-kafka, where it runs the callbacks."""
@@ -318,7 +318,7 @@ class Producer:
         Returns:
             The number of records that were not delivered within the timeout. Their futures fail.
         """
-        return self._pipeline.close(timeout_of(timeout))
+        return self._pipeline.close(timeout_seconds(timeout))
 
     def __enter__(self) -> Producer:
         self._pipeline.check_open()

@@ -11,7 +11,7 @@ from typing import Literal
 import click
 
 from rayqueue.cli import output
-from rayqueue.client.times import epoch_ms
+from rayqueue.client.arguments import epoch_ms
 from rayqueue.config.settings import parse_duration
 from rayqueue.errors import OffsetOutOfRange
 from rayqueue.types import TopicPartition, Watermarks

@@ -1,90 +1,103 @@
-"""What users give to clients: partitions, offsets, times and columns, however they are spelled."""
+"""Validates and normalizes the arguments of the clients' public methods."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime, timezone
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
-from rayqueue.client.times import epoch_ms
 from rayqueue.config.names import check_topic_name
-from rayqueue.config.settings import INT64_MAX, text
+from rayqueue.config.settings import INT64_MAX, merge, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 
-# A partition as people name it.
-Partition = TopicPartition | tuple[str, int]
 V = TypeVar("V")
-# Two mappings: type checkers take the keys of a mapping as they are, and one of `Partition` would accept neither.
-ByPartition = Mapping[TopicPartition, V] | Mapping[tuple[str, int], V]
+PartitionLike = TopicPartition | tuple[str, int]
+# The key type of a mapping is invariant, so `Mapping[PartitionLike, V]` would accept neither of these two.
+PartitionMap = Mapping[TopicPartition, V] | Mapping[tuple[str, int], V]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+# About three years. The waiting functions of the standard library overflow on much larger timeouts.
+_MAX_TIMEOUT_S = 1e8
 
 
-def whole(value: Any) -> int | None:
-    """A whole number as Python's; None: it is none, or none of 64 bits. NumPy's are taken: partitions and offsets come
-    out of tables."""
+def as_int64(value: Any) -> int | None:
+    """Returns a Python or NumPy integer as an `int`, or `None` if the value is not a 64-bit integer."""
     if not isinstance(value, Integral) or isinstance(value, bool) or not -INT64_MAX <= int(value) <= INT64_MAX:
         return None
     return int(value)
 
 
-def topic_partition(given: Any) -> TopicPartition:
-    """A TopicPartition given as one, or as a (topic, partition) pair.
+def positive_int(value: Any, name: str) -> int:
+    """Returns the argument `name` as an `int`, or raises `ConfigError` if it is not a positive integer."""
+    number = as_int64(value)
+    if number is None or number < 1:
+        raise ConfigError(f"{name} must be a positive integer, not {value!r}.")
+    return number
+
+
+def check_text(value: Any, name: str) -> str:
+    """Returns the argument `name`, or raises `ConfigError` if it is not a string that can be encoded as UTF-8."""
+    try:
+        return text(value)
+    except ValueError as error:
+        raise ConfigError(f"{name} must be {error}, not {value!r}.") from None
+
+
+def timeout_seconds(timeout: float | None) -> float | None:
+    """Returns a timeout in seconds, or `None` for no limit. As in confluent-kafka, a negative timeout has no limit.
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: The timeout is not a number.
     """
-    tp = TopicPartition(*given) if isinstance(given, tuple) and 2 <= len(given) <= 3 else given
-    if isinstance(tp, TopicPartition) and isinstance(tp.topic, str) and (number := whole(tp.partition)) is not None:
+    if timeout is None:
+        return None
+    if isinstance(timeout, bool) or not isinstance(timeout, (int, float, Real)) or timeout != timeout:
+        raise ConfigError(f"timeout must be a number of seconds, or None to wait indefinitely, not {timeout!r}.")
+    return None if timeout < 0 else min(float(timeout), _MAX_TIMEOUT_S)
+
+
+def topic_partition(value: Any) -> TopicPartition:
+    """Converts a `TopicPartition`, or a `(topic, partition)` or `(topic, partition, offset)` tuple.
+
+    Raises:
+        ConfigError: The value has none of these forms.
+    """
+    tp = TopicPartition(*value) if isinstance(value, tuple) and 2 <= len(value) <= 3 else value
+    if isinstance(tp, TopicPartition) and isinstance(tp.topic, str) and (number := as_int64(tp.partition)) is not None:
         return TopicPartition(tp.topic, number, tp.offset, tp.metadata, tp.leader_epoch)
-    raise ConfigError(f"Expected a TopicPartition or a (topic, partition) tuple, not {given!r}.")
+    raise ConfigError(f"Expected a TopicPartition or a (topic, partition) tuple, not {value!r}.")
 
 
-def is_single(given: Any) -> bool:
-    """Whether it is no list of partitions, but one (or none at all)."""
-    pair = isinstance(given, tuple) and len(given) > 0 and isinstance(given[0], str)
-    return pair or isinstance(given, (TopicPartition, str, bytes)) or not isinstance(given, Iterable)
+def partition_key(value: Any) -> tuple[str, int]:
+    """Converts a partition, in any form that `topic_partition` accepts, to a `(topic, partition)` tuple."""
+    tp = topic_partition(value)
+    return tp.topic, tp.partition
 
 
-def topic_partitions(given: Any) -> list[TopicPartition]:
-    """Several of them, or a single one.
-
-    Raises:
-        ConfigError: one is none.
-    """
-    return [topic_partition(one) for one in ([given] if is_single(given) else given)]
+def is_single_partition(value: Any) -> bool:
+    """Returns whether an argument is meant as one partition rather than as a collection of partitions."""
+    is_pair = isinstance(value, tuple) and len(value) > 0 and isinstance(value[0], str)
+    return is_pair or isinstance(value, (TopicPartition, str, bytes)) or not isinstance(value, Iterable)
 
 
-def topic_names(given: Any) -> list[str]:
-    """Names of topics.
-
-    Raises:
-        ConfigError: they are no list. InvalidTopic: one cannot be a topic's.
-    """
-    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise ConfigError(f"Expected a list of topic names, such as ['clicks'], not {given!r}.")
-    names = list(given)
-    for name in names:
-        check_topic_name(name)
-    return names
+def topic_partitions(value: Any) -> list[TopicPartition]:
+    """Converts one partition or a collection of partitions with `topic_partition`."""
+    return [topic_partition(item) for item in ([value] if is_single_partition(value) else value)]
 
 
-def place_of(given: Any) -> tuple[str, int]:
-    """The same as (topic, number)."""
-    found = topic_partition(given)
-    return found.topic, found.partition
-
-
-def start_of(tp: TopicPartition) -> int | str | None:
-    """Where a TopicPartition says to start: an offset, "earliest", "latest", or None.
+def requested_offset(tp: TopicPartition) -> int | str | None:
+    """Returns the offset of a `TopicPartition` as a number, `"earliest"`, `"latest"`, or `None` if it has none.
 
     Raises:
-        OffsetOutOfRange: the offset is negative and none of the named ones.
-        ConfigError: it is not a whole number.
+        OffsetOutOfRange: The offset is negative and is not one of the named constants.
+        ConfigError: The offset is not an integer.
     """
     if tp.offset is None or tp.offset == NO_OFFSET:
         return None
-    offset = whole(tp.offset)
+    offset = as_int64(tp.offset)
     if offset is None:
         raise ConfigError(f"An offset must be an integer, OFFSET_BEGINNING or OFFSET_END, not {tp.offset!r}.")
     if offset == OFFSET_BEGINNING:
@@ -96,48 +109,60 @@ def start_of(tp: TopicPartition) -> int | str | None:
     return offset
 
 
-def text_of(given: Any, what: str) -> str:
-    """Text that can be sent.
+def topic_names(value: Any) -> list[str]:
+    """Converts a collection of topic names to a list.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: The value is a single string, or is not a collection.
+        InvalidTopic: A name is invalid.
     """
-    try:
-        return text(given)
-    except ValueError as error:
-        raise ConfigError(f"{what} must be {error}, not {given!r}.") from None
+    if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
+        raise ConfigError(f"Expected a list of topic names, such as ['clicks'], not {value!r}.")
+    names = list(value)
+    for name in names:
+        check_topic_name(name)
+    return names
 
 
-def timeout_of(timeout: float | None) -> float | None:
-    """Seconds to wait; None and negative: for ever.
+def topic_list(topics: Any) -> list[str | re.Pattern[str]]:
+    """Converts a topic name, a pattern or a collection of these to a list.
 
     Raises:
-        ConfigError: it is not a number.
+        ConfigError: The value has none of these forms.
     """
-    if timeout is None:
-        return None
-    if isinstance(timeout, bool) or not isinstance(timeout, (int, float, Real)) or timeout != timeout:
-        raise ConfigError(f"timeout must be a number of seconds, or None to wait indefinitely, not {timeout!r}.")
-    return None if timeout < 0 else min(float(timeout), 1e8)
+    if isinstance(topics, (str, re.Pattern)):
+        return [topics]
+    if isinstance(topics, (list, tuple, set, frozenset)):
+        return list(topics)
+    raise ConfigError(f"topics must be a name, a '^pattern' or a list of these, not {topics!r}.")
 
 
-def positive(value: Any, name: str) -> int:
-    """A whole number above 0.
+def split_arguments(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Separates the topics from the settings in a call such as `Consumer("a", "b", {...}, key=value)`.
+
+    A `group.id` of `None` is dropped, because it is the default.
 
     Raises:
-        ConfigError: it is not.
+        ConfigError: A setting has two different values, or an argument is neither a topic nor a dict of settings.
     """
-    number = whole(value)
-    if number is None or number < 1:
-        raise ConfigError(f"{name} must be a positive integer, not {value!r}.")
-    return number
+    topics: list[Any] = []
+    settings = dict(keywords)
+    for argument in arguments:
+        if isinstance(argument, Mapping):
+            settings = merge(argument, settings)
+        else:
+            topics += topic_list(argument)
+    for name in ("group.id", "group_id"):
+        if name in settings and settings[name] is None:
+            del settings[name]
+    return topics, settings
 
 
 def column_names(columns: Any) -> tuple[str, ...] | None:
-    """The columns wanted; None: all.
+    """Converts a `columns` argument to a tuple of names. `None` selects all columns.
 
     Raises:
-        ConfigError: they are not a list of names.
+        ConfigError: The value is not a name or a non-empty collection of distinct names.
     """
     if columns is None:
         return None
@@ -147,14 +172,38 @@ def column_names(columns: Any) -> tuple[str, ...] | None:
     return names
 
 
-def timestamp_ms(when: Any) -> int:
-    """A time given as ms since the epoch or as a datetime. A naive one is local time, but UTC if it is pandas', as the
-    `timestamp()` of both says.
+def aware_datetime(value: datetime) -> datetime:
+    """Adds a time zone to a naive datetime.
+
+    A naive `datetime` is in local time, and a naive pandas `Timestamp` is in UTC. This matches the `timestamp()`
+    method of each type.
 
     Raises:
-        ConfigError: it is neither, or before the epoch.
+        OverflowError, ValueError: The year is outside the platform's range.
     """
-    ms = epoch_ms(when) if isinstance(when, datetime) else whole(when)
+    if value.tzinfo is not None:
+        return value
+    localize = getattr(value, "tz_localize", None)
+    aware: datetime = value.astimezone(timezone.utc) if localize is None else localize("UTC")
+    return aware
+
+
+def epoch_ms(value: datetime) -> int:
+    """Converts a datetime to milliseconds since the epoch, rounded down.
+
+    Producing and searching by time both use this function, so a search for a record's datetime finds the record.
+    """
+    elapsed = aware_datetime(value) - _EPOCH
+    return (int(elapsed.days) * 86_400 + elapsed.seconds) * 1000 + elapsed.microseconds // 1000
+
+
+def timestamp_ms(value: Any) -> int:
+    """Converts a datetime or an integer to milliseconds since the epoch.
+
+    Raises:
+        ConfigError: The value has another type, or is before the epoch.
+    """
+    ms = epoch_ms(value) if isinstance(value, datetime) else as_int64(value)
     if ms is None or ms < 0:
-        raise ConfigError(f"A time must be a datetime or an integer in milliseconds since the epoch, not {when!r}.")
+        raise ConfigError(f"A time must be a datetime or an integer in milliseconds since the epoch, not {value!r}.")
     return ms

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 from pyarrow.dataset import HivePartitioning, get_partition_keys
 
-from rayqueue.client.arguments import positive
+from rayqueue.client.arguments import positive_int
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.archive_directory import facts_of, locate
@@ -98,7 +98,7 @@ def from_parquet(
     chains = _chains(files, target)
     _check_keys_stay(files, producer_topic, target, compacted="compact" in info.configs.get("cleanup.policy", ""))
     with ExitStack() as stack:
-        count = min(positive(threads, "threads"), len(chains))
+        count = min(positive_int(threads, "threads"), len(chains))
         writers = [stack.enter_context(RowWriter(target)) for _ in range(count)]
         written = [one for chain in share_out(partial(_load, found, topic), chains, writers) for one in chain]
     paths = [file.path for chain in chains for file in chain]

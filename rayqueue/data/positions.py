@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 
-from rayqueue.client.arguments import timestamp_ms, whole
+from rayqueue.client.arguments import as_int64, timestamp_ms
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import query_offsets
 from rayqueue.consumer import Consumer
@@ -133,7 +133,7 @@ def by_partition(topic: str, partitions: list[int], given: Positions) -> dict[in
 
 def checked(position: Any) -> Position:
     """The position, if it is one; else ConfigError."""
-    if (offset := whole(position)) is not None and offset >= 0:
+    if (offset := as_int64(position)) is not None and offset >= 0:
         return offset
     if isinstance(position, datetime) or position in ("earliest", "latest", "committed"):
         return position  # type: ignore[no-any-return]

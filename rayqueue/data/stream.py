@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, Literal, TypeVar
 
-from rayqueue.client.arguments import column_names, positive
+from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.config.clients import ADMIN_SETTINGS, ConsumerConfig
 from rayqueue.data.columns import dataset_schema
@@ -70,7 +70,7 @@ def stream_topic(
     from rayqueue.data.datasource import read_topic  # imports Ray, which a stream's other parts do without
 
     due = Trigger.of(trigger)
-    positive(max_records, "max_records")
+    positive_int(max_records, "max_records")
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if name.replace(".", "_") in _OF_MEMBERS}
     common = {name: value for name, value in settings.items() if name.replace("_", ".") in ADMIN_SETTINGS}

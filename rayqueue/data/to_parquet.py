@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from rayqueue.client.arguments import positive
+from rayqueue.client.arguments import positive_int
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.data.archive_directory import ArchivedFile, ArchiveDirectory
 from rayqueue.data.connection import connected
@@ -81,7 +81,7 @@ def to_parquet(
     """
     check_on_missing(on_missing)
     limits = _Limits(
-        None if max_records is None else positive(max_records, "max_records"), positive(max_bytes, "max_bytes")
+        None if max_records is None else positive_int(max_records, "max_records"), positive_int(max_bytes, "max_bytes")
     )
     with connected(settings) as (client, connection):
         info = client.topic(source.topic if isinstance(source, TopicRange) else source, refresh=True)
@@ -95,7 +95,7 @@ def to_parquet(
     partitions = list((source - held).intervals)
     job = _Job(source, directory, TopicLayout(info), len(info.partitions), limits, compression)
     with ExitStack() as stack:
-        count = min(positive(threads, "threads"), len(partitions))
+        count = min(positive_int(threads, "threads"), len(partitions))
         readers = [stack.enter_context(RangeReader(connection, on_missing)) for _ in range(count)]
         written = [file for files in share_out(job.archive, partitions, readers) for file in files]
     return TopicArchive([name for name, _ in written], sum(records for _, records in written), directory.held())

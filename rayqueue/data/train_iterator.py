@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 import pyarrow as pa
 
-from rayqueue.client.arguments import column_names, positive
+from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.data.batch_formats import BatchFormat, converter
 from rayqueue.data.connection import Connection, connected
@@ -79,7 +79,7 @@ def train_iterator(  # size: each argument is described
             f"All {world_size} workers must read the same range. Call rayqueue.topic_range({source!r}) once and pass "
             "the result to every worker."
         )
-    size, depth = positive(batch_size, "batch_size"), positive(prefetch, "prefetch")
+    size, depth = positive_int(batch_size, "batch_size"), positive_int(prefetch, "prefetch")
     convert = converter(format)
     whole, schema, connection = _look_up(source, column_names(columns), on_missing, settings)
 

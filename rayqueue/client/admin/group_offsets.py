@@ -9,7 +9,7 @@ from typing import Any
 from rayqueue.client.admin.group_descriptions import GroupOffset
 from rayqueue.client.admin.logs import LogAnswer, ask_logs
 from rayqueue.client.admin.partitions import partition_of
-from rayqueue.client.arguments import place_of, timestamp_ms, topic_names, whole
+from rayqueue.client.arguments import as_int64, partition_key, timestamp_ms, topic_names
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, query_offsets, try_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
@@ -63,7 +63,7 @@ def reset_targets(
     if isinstance(to, Mapping):
         if topics is not None:
             raise ConfigError("reset_group_offsets does not accept topics together with explicit offsets.")
-        return _checked(client, {place_of(key): offset for key, offset in to.items()}, timeout_s)
+        return _checked(client, {partition_key(key): offset for key, offset in to.items()}, timeout_s)
     when = _when(to)
     wanted = list(committed)
     if topics is not None:
@@ -82,7 +82,7 @@ def _checked(client: ClusterClient, wanted: dict[Place, Any], timeout_s: float) 
     questions = [(*tp, which) for tp in wanted for which in (EARLIEST_TIMESTAMP, LATEST_TIMESTAMP)]
     answers = query_offsets(client, questions, timeout_s)
     for (tp, offset), low, high in zip(wanted.items(), answers[::2], answers[1::2], strict=True):
-        if whole(offset) is None or not low.offset <= offset <= high.offset:
+        if as_int64(offset) is None or not low.offset <= offset <= high.offset:
             raise OffsetOutOfRange(
                 f"Offset {offset!r} is outside {tp[0]}-{tp[1]}, which has offsets {low.offset} to {high.offset}."
             )

@@ -8,7 +8,7 @@ from typing import Any
 
 from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMember, GroupSummary, OffsetReset
 from rayqueue.client.admin.group_offsets import describe_offsets, reset_targets
-from rayqueue.client.arguments import ByPartition, Partition, text_of, topic_partitions
+from rayqueue.client.arguments import PartitionLike, PartitionMap, check_text, topic_partitions
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.config.clients import AdminConfig
@@ -72,7 +72,7 @@ class AdminGroups:
     def reset_group_offsets(
         self,
         group: str,
-        to: str | datetime | int | ByPartition[int] = "earliest",
+        to: str | datetime | int | PartitionMap[int] = "earliest",
         dry_run: bool = False,
         topics: Iterable[str] | None = None,
     ) -> list[OffsetReset]:
@@ -121,7 +121,7 @@ class AdminGroups:
         """
         self._ask_group(group, DELETE_GROUP, DeleteGroupRequest(group))
 
-    def delete_group_offsets(self, group: str, partitions: Iterable[Partition]) -> None:
+    def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes a group's committed offsets for the given partitions (KIP-496).
 
         Raises:
@@ -160,7 +160,7 @@ class AdminGroups:
                 raise from_code(error, message)
 
     def _ask_group(self, group: str, api: Api[Any, Any], request: Any) -> Any:
-        if not text_of(group, "a group's id"):
+        if not check_text(group, "a group's id"):
             raise ConfigError("The group id must be a non-empty string.")
         calls = CoordinatorCalls(self._client, group, self._config.client_id, lambda: -1)
         try:

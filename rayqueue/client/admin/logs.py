@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.client.arguments import topic_partition, topic_partitions, whole
+from rayqueue.client.arguments import as_int64, topic_partition, topic_partitions
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.leader_queries import Question, ask_leaders, query_offsets
 from rayqueue.errors import NotLeaderOrFollower, OffsetOutOfRange
@@ -78,7 +78,7 @@ def truncations(offsets: Any) -> dict[TopicPartition, int]:
         given = [(tp, tp.offset) for tp in topic_partitions(offsets)]
     wanted: dict[TopicPartition, int] = {}
     for tp, offset in given:
-        before = whole(offset)
+        before = as_int64(offset)
         if before is None or before < OFFSET_END:
             raise OffsetOutOfRange(
                 f"The offset for {tp.topic}-{tp.partition} must be at least 0, or -1 to delete all records, not "

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rayqueue.client.admin.descriptions import PartitionReassignment
-from rayqueue.client.arguments import Partition, place_of, topic_partitions
+from rayqueue.client.arguments import PartitionLike, partition_key, topic_partitions
 from rayqueue.errors import (
     ConfigError,
     InvalidReplicaAssignment,
@@ -38,7 +38,7 @@ class Election(NamedTuple):
     named: list[tuple[str, int]] | None
 
     @classmethod
-    def of(cls, partitions: Iterable[Partition] | None, unclean: bool, find: Find) -> Election:
+    def of(cls, partitions: Iterable[PartitionLike] | None, unclean: bool, find: Find) -> Election:
         """Raises UnknownTopicOrPartition; ConfigError: unclean, but no partition is named."""
         if partitions is None:
             if unclean:
@@ -88,7 +88,7 @@ def reassign_request(
         )
     if throttle is not None and (isinstance(throttle, bool) or not isinstance(throttle, int) or throttle < 1):
         raise ConfigError(f"throttle must be an integer in bytes per second, or None for no limit, not {throttle!r}.")
-    wanted = {place_of(key): replicas for key, replicas in assignment.items()}
+    wanted = {partition_key(key): replicas for key, replicas in assignment.items()}
     topics = {name: find(name) for name, _ in wanted}
     changes = []
     for (name, number), replicas in wanted.items():

@@ -19,7 +19,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionDescription,
     TopicDescription,
 )
-from rayqueue.client.arguments import whole
+from rayqueue.client.arguments import as_int64
 from rayqueue.config.settings import checked_text, to_text
 from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
 from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFactor, InvalidTopic, SchemaMismatch
@@ -70,7 +70,7 @@ def split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
 
 
 def _count(value: object, what: str, error: type[InvalidPartitions] | type[InvalidReplicationFactor]) -> int:
-    number = whole(value)
+    number = as_int64(value)
     if number is None or number < 1:
         raise error(f"{what} must be a whole number of at least 1, not {value!r}")
     return number

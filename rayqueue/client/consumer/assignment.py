@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from rayqueue.client.arguments import place_of, start_of, whole
+from rayqueue.client.arguments import as_int64, partition_key, requested_offset
 from rayqueue.client.consumer.core.subscription import Subscription, difference
 from rayqueue.client.consumer.engine import Engine
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
@@ -85,7 +85,7 @@ class Assignment:
             UnknownTopicOrPartition: there is no such topic or partition.
             BrokerNotAvailable: see `_look_at`.
         """
-        starts = {(tp.topic, tp.partition): start_of(tp) for tp in partitions}
+        starts = {(tp.topic, tp.partition): requested_offset(tp) for tp in partitions}
         names = tuple(dict.fromkeys(topic for topic, _ in starts))
         self._look_at(names)
         topics = self._machine.leaders.topics
@@ -256,7 +256,11 @@ def stops(given: Mapping[Any, int]) -> Callable[[list[Key]], dict[Key, int]]:
     Raises:
         ConfigError: (when asked) an assigned partition has none.
     """
-    ends = {place_of(partition): number for partition, offset in given.items() if (number := whole(offset)) is not None}
+    ends = {
+        partition_key(partition): number
+        for partition, offset in given.items()
+        if (number := as_int64(offset)) is not None
+    }
 
     def ends_of(keys: list[Key]) -> dict[Key, int]:
         for topic, partition in keys:

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Any, NamedTuple, overload
 
 from rayqueue.client.arguments import (
-    ByPartition,
-    Partition,
-    start_of,
-    timeout_of,
+    PartitionLike,
+    PartitionMap,
+    requested_offset,
+    timeout_seconds,
     timestamp_ms,
     topic_partition,
     topic_partitions,
@@ -47,7 +47,7 @@ class Positions:
 
     # --- moving ------------------------------------------------------------------------------------------------
 
-    def seek(self, partition: Partition, offset: int | None = None) -> None:
+    def seek(self, partition: PartitionLike, offset: int | None = None) -> None:
         """Sets the offset of the next record to return from a partition, and clears any error on that partition.
 
         If the offset is outside the log, the next read follows `auto.offset.reset`.
@@ -62,7 +62,7 @@ class Positions:
         """
         with self._guard:
             tp = topic_partition(partition)
-            start = start_of(TopicPartition(tp.topic, tp.partition, tp.offset if offset is None else offset))
+            start = requested_offset(TopicPartition(tp.topic, tp.partition, tp.offset if offset is None else offset))
             if start is None:
                 raise ConfigError(f"seek() requires an offset, as in seek({tp!r}, offset).")
             cursor = self._cursor(tp)
@@ -116,7 +116,7 @@ class Positions:
 
     # --- asking ------------------------------------------------------------------------------------------------
 
-    def position(self, partition: Partition, timeout: float | None = None) -> int:
+    def position(self, partition: PartitionLike, timeout: float | None = None) -> int:
         """Returns the offset of the next record that the consumer will return from a partition.
 
         Args:
@@ -132,7 +132,7 @@ class Positions:
         with self._guard:
             cursor = self._cursor(topic_partition(partition))
             if cursor.position is None:
-                wait = timeout_of(timeout)
+                wait = timeout_seconds(timeout)
                 self._reader.await_positions(self._timeout_s if wait is None else wait, [cursor.key])
             if cursor.position is not None:
                 return cursor.position
@@ -143,7 +143,7 @@ class Positions:
                 f"Timed out while looking up the position in {cursor.topic}-{cursor.partition}. You can retry."
             )
 
-    def get_watermark_offsets(self, partition: Partition, timeout: float | None = None) -> Watermarks:
+    def get_watermark_offsets(self, partition: PartitionLike, timeout: float | None = None) -> Watermarks:
         """Returns the log start offset and the high watermark of a partition.
 
         Args:
@@ -156,12 +156,12 @@ class Positions:
         with self._guard:
             topic, number = topic_partition(partition)
             questions = [(topic, number, EARLIEST_TIMESTAMP), (topic, number, LATEST_TIMESTAMP)]
-            low, high = query_offsets(self._engine.client, questions, timeout_of(timeout))
+            low, high = query_offsets(self._engine.client, questions, timeout_seconds(timeout))
             return Watermarks(low.offset, high.offset)
 
     @overload
     def offsets_for_times(
-        self, times: ByPartition[int | datetime], timeout: float | None = None
+        self, times: PartitionMap[int | datetime], timeout: float | None = None
     ) -> dict[TopicPartition, OffsetAndTimestamp | None]: ...
 
     @overload
@@ -170,7 +170,7 @@ class Positions:
     ) -> list[TopicPartition]: ...
 
     def offsets_for_times(
-        self, times: ByPartition[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
+        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
     ) -> Any:
         """Finds the first record at or after a given time in each partition (KIP-79).
 
@@ -189,7 +189,7 @@ class Positions:
             else:
                 asked = [(tp, timestamp_ms(tp.offset)) for tp in topic_partitions(times)]
             questions = [(tp.topic, tp.partition, when) for tp, when in asked]
-            answers = query_offsets(self._engine.client, questions, timeout_of(timeout))
+            answers = query_offsets(self._engine.client, questions, timeout_seconds(timeout))
             found = [OffsetAndTimestamp(a.offset, a.timestamp) if a.offset >= 0 else None for a in answers]
             places = [TopicPartition(tp.topic, tp.partition) for tp, _ in asked]
             if isinstance(times, Mapping):

@@ -9,7 +9,7 @@ from itertools import islice
 
 import pyarrow as pa
 
-from rayqueue.client.arguments import timeout_of
+from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.assignment import Assignment
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.core.hand_out import HandOut
@@ -72,7 +72,7 @@ class Reader:
             message = None if self._inbox.events else next(self._hand, None)
             if message is None:
                 self.last.processed()
-                if not self._await(timeout_of(timeout), self._grab):
+                if not self._await(timeout_seconds(timeout), self._grab):
                     return None
                 message = next(self._hand)
             self.last.after_one = self._cursor.position = self._after + message._row  # type: ignore[union-attr]

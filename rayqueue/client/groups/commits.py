@@ -7,14 +7,14 @@ from concurrent.futures import Future
 from typing import Any, Literal, overload
 
 from rayqueue.client.arguments import (
-    Partition,
-    is_single,
-    start_of,
-    text_of,
-    timeout_of,
+    PartitionLike,
+    as_int64,
+    check_text,
+    is_single_partition,
+    requested_offset,
+    timeout_seconds,
     topic_partition,
     topic_partitions,
-    whole,
 )
 from rayqueue.client.consumer.core.cursor import Cursor
 from rayqueue.client.consumer.positions import Positions
@@ -89,14 +89,16 @@ class Commits(Positions):
             ]
 
     @overload
-    def committed(self, partitions: Partition, timeout: float | None = None) -> int | None: ...
+    def committed(self, partitions: PartitionLike, timeout: float | None = None) -> int | None: ...
 
     @overload
     def committed(
-        self, partitions: Iterable[Partition] | None = None, timeout: float | None = None
+        self, partitions: Iterable[PartitionLike] | None = None, timeout: float | None = None
     ) -> list[TopicPartition]: ...
 
-    def committed(self, partitions: Iterable[Partition] | Partition | None = None, timeout: float | None = None) -> Any:
+    def committed(
+        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: float | None = None
+    ) -> Any:
         """Returns the group's committed offsets.
 
         Args:
@@ -116,7 +118,7 @@ class Commits(Positions):
         with self._guard:
             asked = topic_partitions(sorted(self._engine.machine.cursors) if partitions is None else partitions)
             questions = [GroupPartition(self._topic_id(tp.topic), tp.partition) for tp in asked]
-            answers = membership.committer.committed(questions, timeout_of(timeout)) if questions else []
+            answers = membership.committer.committed(questions, timeout_seconds(timeout)) if questions else []
             found = [
                 TopicPartition(
                     tp.topic,
@@ -127,7 +129,7 @@ class Commits(Positions):
                 )
                 for tp, answer in zip(asked, answers, strict=True)
             ]
-            return found[0].offset if partitions is not None and is_single(partitions) else found
+            return found[0].offset if partitions is not None and is_single_partition(partitions) else found
 
     def _split(self, wanted: _Wanted, member: bool) -> tuple[_Wanted, str]:
         """Splits `wanted` into what we may commit, and an error text for the rest: a member commits only for what it
@@ -175,13 +177,13 @@ class Commits(Positions):
         return [(cursor.topic, offset_of(cursor)) for cursor in cursors]
 
     def _given(self, tp: TopicPartition) -> tuple[str, CommittedOffset]:
-        offset = start_of(tp)
+        offset = requested_offset(tp)
         if not isinstance(offset, int):
             raise ConfigError(f"The offset to commit must be that of the next record to read, not {tp.offset!r}.")
-        epoch = whole(-1 if tp.leader_epoch is None else tp.leader_epoch)
+        epoch = as_int64(-1 if tp.leader_epoch is None else tp.leader_epoch)
         if epoch is None:
             raise ConfigError(f"leader_epoch must be an integer, not {tp.leader_epoch!r}.")
-        metadata = text_of(tp.metadata or "", "metadata")
+        metadata = check_text(tp.metadata or "", "metadata")
         return tp.topic, CommittedOffset(self._topic_id(tp.topic), tp.partition, offset, epoch, metadata)
 
     def _topic_id(self, topic: str) -> bytes:

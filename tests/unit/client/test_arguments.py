@@ -11,15 +11,15 @@ import pytest
 
 from rayqueue.client.arguments import (
     column_names,
-    positive,
-    start_of,
-    timeout_of,
+    positive_int,
+    requested_offset,
+    split_arguments,
+    timeout_seconds,
     timestamp_ms,
     topic_names,
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.consumer.arguments import split_arguments
 from rayqueue.client.consumer.deserializers import deserializer
 from rayqueue.errors import ConfigError, InvalidTopic, OffsetOutOfRange
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
@@ -35,20 +35,22 @@ def test_topics_and_settings_in_any_order() -> None:
 
 
 def test_timeouts() -> None:
-    assert [timeout_of(t) for t in (None, -1, 0, 1.5)] == [None, None, 0.0, 1.5]
+    assert [timeout_seconds(t) for t in (None, -1, 0, 1.5)] == [None, None, 0.0, 1.5]
     for bad in ("1", True, float("nan")):
         with pytest.raises(ConfigError):
-            timeout_of(bad)  # type: ignore[arg-type]
+            timeout_seconds(bad)  # type: ignore[arg-type]
 
 
 def test_where_a_partition_starts() -> None:
-    starts = [start_of(TopicPartition("t", 0, o)) for o in (None, NO_OFFSET, 0, 7, OFFSET_BEGINNING, OFFSET_END)]
+    starts = [
+        requested_offset(TopicPartition("t", 0, o)) for o in (None, NO_OFFSET, 0, 7, OFFSET_BEGINNING, OFFSET_END)
+    ]
     assert starts == [None, None, 0, 7, "earliest", "latest"]
     with pytest.raises(OffsetOutOfRange):
-        start_of(TopicPartition("t", 0, -5))
+        requested_offset(TopicPartition("t", 0, -5))
     for bad in ("7", 7.0, True, 2**63):
         with pytest.raises(ConfigError):
-            start_of(TopicPartition("t", 0, bad))  # type: ignore[arg-type]
+            requested_offset(TopicPartition("t", 0, bad))  # type: ignore[arg-type]
 
 
 def test_partitions_may_be_pairs() -> None:
@@ -96,10 +98,10 @@ def test_columns(bad: Any) -> None:
 
 
 def test_positive_numbers() -> None:
-    assert positive(3, "n") == 3
+    assert positive_int(3, "n") == 3
     for bad in (0, -1, 1.0, True, "1"):
         with pytest.raises(ConfigError):
-            positive(bad, "n")
+            positive_int(bad, "n")
 
 
 def test_deserializers_by_name_or_function() -> None:

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from rayqueue.client.arguments import epoch_ms
 from rayqueue.client.producer.encoding.serializers import to_bytes
-from rayqueue.client.times import epoch_ms
 from rayqueue.errors import SerializationError
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 

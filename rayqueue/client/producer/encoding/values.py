@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.times import instant
+from rayqueue.client.arguments import aware_datetime
 
 Convert = Callable[[Any], Any]
 
@@ -123,7 +123,7 @@ def _timestamp(value: Any, kind: pa.TimestampType) -> Any:
     if value != value:  # pandas' NaT
         return None
     _check_fine(value, value.microsecond, getattr(value, "nanosecond", 0), kind.unit)
-    return value if kind.tz is None else instant(value)
+    return value if kind.tz is None else aware_datetime(value)
 
 
 def _clock(value: Any, kind: Any) -> Any:
