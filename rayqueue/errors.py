@@ -327,6 +327,18 @@ class ArchiveMismatch(RayQueueError, ValueError):
     code = 1007
 
 
+class ClientClosed(RayQueueError):
+    """The client was closed before or during the call."""
+
+    code = 1009
+
+
+class Wakeup(RayQueueError):
+    """`Consumer.wakeup` interrupted the call. The consumer remains usable."""
+
+    code = 1010
+
+
 def _with_subclasses(root: type[RayQueueError]) -> list[type[RayQueueError]]:
     return [root, *(found for child in root.__subclasses__() for found in _with_subclasses(child))]
 
