@@ -425,7 +425,7 @@ class Driver(ABC):
         _drivers.discard(self)
 
     def after_fork(self) -> None:
-        """Releases a child's copies of the sockets, so that the parent's connections end when the parent closes them."""
+        """Closes the inherited sockets in a child, where they would keep the connections of the parent open."""
         self.forked = self.scheduler.busy = True
         self.lock._at_fork_reinit()  # type: ignore[attr-defined]
         for transport in list(self.transports):
@@ -742,7 +742,7 @@ class AsyncioDriver(Driver):
         return loop
 
     async def run(self, operation: Operation[T], timeout: float | None = None) -> T:
-        """Runs an operation and returns its result, as `BlockingDriver.run` does. Cancelling it cancels the operation."""
+        """Works like `BlockingDriver.run`. Cancelling the call cancels the operation."""
         try:
             done: asyncio.Future[None] = self.bind().create_future()
         except BaseException:
