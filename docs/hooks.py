@@ -12,10 +12,8 @@ from typing import Any
 import click
 
 from rayqueue.cli.main import cli
-from rayqueue.config.broker import BROKER_SETTINGS
-from rayqueue.config.clients import ADMIN_SETTINGS, CONSUMER_SETTINGS, PRODUCER_SETTINGS
-from rayqueue.config.settings import INT32_MAX, INT64_MAX, Setting, Table
-from rayqueue.config.topic import TOPIC_SETTINGS
+from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
+from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Setting
 from rayqueue.errors import ConfigError
 
 DURATION_UNITS = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("seconds", 1_000)]
@@ -37,11 +35,13 @@ def _command_sections(command: click.Command, name: str, parent: click.Context |
                 yield from _command_sections(child, child_name, context)
 
 
-def settings_reference(settings: Table, exclude: Iterable[str] = ()) -> str:
+def settings_reference(config: type[Config], exclude: Iterable[str] = ()) -> str:
     entries = []
-    for name, setting in sorted(settings.items()):
-        if name not in exclude and not setting.later:
+    for name, setting in sorted(config.settings().items()):
+        if name not in exclude:
             facts = f"Default: {_default(setting)}.{_valid_values(setting)}"
+            if setting.aliases:
+                facts += f" Aliases: {', '.join(f'`{alias}`' for alias in setting.aliases)}."
             entries.append(f"`{name}`\n:   {setting.doc}<br><small>{facts}</small>\n")
     return "\n".join(entries)
 
@@ -71,11 +71,11 @@ def _valid_values(setting: Setting) -> str:
 
 GENERATORS: dict[str, Callable[[], str]] = {
     "cli": cli_reference,
-    "client settings": lambda: settings_reference(ADMIN_SETTINGS),
-    "producer settings": lambda: settings_reference(PRODUCER_SETTINGS, exclude=ADMIN_SETTINGS),
-    "consumer settings": lambda: settings_reference(CONSUMER_SETTINGS, exclude=ADMIN_SETTINGS),
-    "topic settings": lambda: settings_reference(TOPIC_SETTINGS),
-    "broker settings": lambda: settings_reference(BROKER_SETTINGS),
+    "client settings": lambda: settings_reference(AdminConfig),
+    "producer settings": lambda: settings_reference(ProducerConfig, exclude=AdminConfig.settings()),
+    "consumer settings": lambda: settings_reference(ConsumerConfig, exclude=AdminConfig.settings()),
+    "topic settings": lambda: settings_reference(TopicConfig),
+    "broker settings": lambda: settings_reference(BrokerConfig),
 }
 
 

@@ -78,7 +78,7 @@ __all__ = [
     "written_by",
 ]
 
-# Public name -> the module that has it.
+# Maps each lazily imported name to the module that defines it.
 _LAZY = {
     "AdminClient": "rayqueue.admin",
     "Consumer": "rayqueue.consumer",
@@ -120,13 +120,13 @@ def _find_actors(path: list[str]) -> None:
 _find_actors(__path__)
 
 
-if not TYPE_CHECKING:  # with it a type checker would take every name for one that there is
+if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.
 
     def __getattr__(name: str) -> Any:
         if name in _LAZY:
             value = getattr(importlib.import_module(_LAZY[name]), name)
-        elif name == "testing":
-            value = importlib.import_module("rayqueue.testing")
+        elif name in ("aio", "testing"):
+            value = importlib.import_module(f"rayqueue.{name}")
         else:
             raise AttributeError(f"module 'rayqueue' has no attribute {name!r}")
         globals()[name] = value

@@ -7,20 +7,10 @@ import difflib
 import logging
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import pyarrow as pa
 
-from rayqueue.client.admin.descriptions import (
-    INTERNAL_PREFIX,
-    BrokerDescription,
-    ClusterDescription,
-    ConfigEntry,
-    NewTopic,
-    PartitionDescription,
-    PartitionReassignment,
-    TopicDescription,
-)
 from rayqueue.client.admin.groups import AdminGroups
 from rayqueue.client.admin.logs import ask_logs, delete_records, truncations
 from rayqueue.client.admin.partitions import Election, first_error, partition_of, reassign_request, reassignments
@@ -35,6 +25,16 @@ from rayqueue.client.admin.topics import (
 )
 from rayqueue.client.arguments import PartitionLike, PartitionMap, as_int64, topic_names
 from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.descriptions import (
+    INTERNAL_PREFIX,
+    BrokerDescription,
+    ClusterDescription,
+    ConfigEntry,
+    NewTopic,
+    PartitionDescription,
+    PartitionReassignment,
+    TopicDescription,
+)
 from rayqueue.client.leader_queries import Question, try_leaders
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import check_topic_name
@@ -66,11 +66,6 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.types import TopicPartition
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-    from rayqueue.config.keywords import AdminKeywords
 
 __all__ = [
     "AdminClient",
@@ -107,9 +102,7 @@ class AdminClient(AdminGroups):
         ConfigError: A setting is unknown or invalid.
     """
 
-    def __init__(
-        self, config: Mapping[str, Any] | str | Sequence[str] | None = None, /, **settings: Unpack[AdminKeywords]
-    ) -> None:
+    def __init__(self, config: Mapping[str, Any] | str | Sequence[str] | None = None, /, **settings: Any) -> None:
         given = {"bootstrap.servers": config} if isinstance(config, (str, list, tuple)) else config
         self._config = AdminConfig.parse(merge(given, settings))  # type: ignore[arg-type]  # merge checks it
         self._client = ClusterClient(self._config)

@@ -5,7 +5,6 @@ Importing this module imports Ray, which takes about a second.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterable
 from types import TracebackType
@@ -15,8 +14,9 @@ from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.options import ClusterOverview
 from rayqueue.admin import AdminClient
-from rayqueue.client.admin.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.client import discovery
 from rayqueue.client.admin.status_groups import with_groups
+from rayqueue.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.topics import check_cluster_config
 from rayqueue.errors import ConfigError
@@ -28,14 +28,11 @@ __all__ = [
     "ProcessStatus",
     "TopicStatus",
     "connect",
-    "resolve_bootstrap",
     "restart",
     "shutdown",
     "start",
     "status",
 ]
-
-log = logging.getLogger(__name__)
 
 
 DEFAULT_NAME = "default"
@@ -58,6 +55,7 @@ class Cluster:
         self.bootstrap_servers = overview.bootstrap_servers
         self.token = overview.options.token
         self.data_dir = overview.options.data_dir
+        discovery.remember(self.name, self.bootstrap_servers, self.token, overview.options.config)
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, bootstrap_servers={self.bootstrap_servers!r})"
@@ -129,6 +127,8 @@ def start(
 def connect(name: str = DEFAULT_NAME) -> Cluster:
     """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
+    After this call or `start`, clients in a forked child of this process find the cluster without using Ray.
+
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
@@ -170,11 +170,10 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
     """
     ray_actors.check_cluster_name(name)
     with ray_session.attached():
-        done = lifecycle.rolling_restart(name, brokers, timeout_s)
-        found = lifecycle.overview(name)
-    with AdminClient(bootstrap_servers=found.bootstrap_servers, token=found.options.token) as admin:
-        admin.elect_leaders()
-    return done
+        restarted = lifecycle.rolling_restart(name, brokers, timeout_s)
+        with AdminClient(cluster=name) as admin:
+            admin.elect_leaders()
+    return restarted
 
 
 def shutdown(name: str = DEFAULT_NAME) -> bool:
@@ -191,19 +190,8 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
     ray_actors.check_cluster_name(name)
     if not ray_session.try_attach():
         return False
-    ran = lifecycle.shut_down_cluster(name)
+    discovery.forget(name)
+    was_running = lifecycle.shut_down_cluster(name)
     if not ray_actors.cluster_names():
         ray_session.stop_if_started()
-    return ran
-
-
-def resolve_bootstrap(cluster: str) -> tuple[str, str | None]:
-    """Returns a cluster's bootstrap servers and token, for clients whose `bootstrap.servers` is `auto`.
-
-    Raises:
-        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
-    """
-    ray_actors.check_cluster_name(cluster)
-    with ray_session.attached():
-        found = lifecycle.overview(cluster)
-        return found.bootstrap_servers, found.options.token
+    return was_running

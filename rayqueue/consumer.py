@@ -37,11 +37,6 @@ from rayqueue.errors import ConfigError
 from rayqueue.message import Message
 from rayqueue.types import TopicPartition
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-    from rayqueue.config.keywords import ConsumerKeywords
-
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
 
@@ -67,9 +62,7 @@ class Consumer(Commits):
         UnknownTopicOrPartition: A topic does not exist.
     """
 
-    def __init__(
-        self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Unpack[ConsumerKeywords]
-    ) -> None:
+    def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
         names, given = split_arguments(topics, settings)
         if stop_at not in (None, "latest"):
             raise ConfigError(

@@ -8,7 +8,7 @@ from datetime import datetime
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -25,11 +25,6 @@ from rayqueue.client.producer.topics import ProducerTopic, call_partitioner
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.errors import RecordTooLarge, SchemaMismatch, SerializationError, UnknownTopicOrPartition
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-    from rayqueue.config.keywords import ProducerKeywords
 
 _NS_PER_MS = 1_000_000
 _INTERRUPTED_FLUSH_S = 3.0
@@ -54,7 +49,7 @@ class Producer:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
     """
 
-    def __init__(self, config: Mapping[str, Any] | None = None, **settings: Unpack[ProducerKeywords]) -> None:
+    def __init__(self, config: Mapping[str, Any] | None = None, **settings: Any) -> None:
         self._config = ProducerConfig.parse(merge(config, settings))
         self._serialize_value = serializer(self._config.value_serializer, "value")
         self._serialize_key = serializer(self._config.key_serializer, "key")

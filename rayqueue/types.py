@@ -1,9 +1,11 @@
-"""Small value types of the public API."""
+"""The value types and constants of the public API."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
+# The special offsets and the timestamp types have the same values as in confluent-kafka and Kafka's record format.
 OFFSET_BEGINNING = -2
 OFFSET_END = -1
 NO_OFFSET = -1001
@@ -53,14 +55,14 @@ class TopicPartition:
     def __lt__(self, other: TopicPartition) -> bool:
         return (self.topic, self.partition) < (other.topic, other.partition)
 
-    def __iter__(self):  # type: ignore[no-untyped-def]
+    def __iter__(self) -> Iterator[Any]:
         """Unpacks as `topic, partition`."""
         yield self.topic
         yield self.partition
 
     def __repr__(self) -> str:
-        at = "" if self.offset is None else f", offset={self.offset}"
-        return f"TopicPartition({self.topic!r}, {self.partition}{at})"
+        offset = "" if self.offset is None else f", offset={self.offset}"
+        return f"TopicPartition({self.topic!r}, {self.partition}{offset})"
 
 
 class RecordMetadata(NamedTuple):

@@ -1,22 +1,24 @@
-"""Machines assert their invariants after each event, in actors and clients, where RAYQUEUE_VALIDATE is set."""
+"""Checks the invariants of state machines after each event, if `RAYQUEUE_VALIDATE` is set.
+
+The checks are slow. The test suite enables them, and production does not.
+"""
 
 from __future__ import annotations
 
 import os
 from typing import Protocol
 
+_ENABLED = bool(os.environ.get("RAYQUEUE_VALIDATE"))
 
-class Machine(Protocol):
-    """What decides for an actor or a client."""
+
+class StateMachine(Protocol):
+    """A state machine that can check its invariants."""
 
     def validate(self) -> None:
-        """Asserts every invariant."""
+        """Raises `AssertionError` if an invariant does not hold."""
 
 
-_VALIDATES = bool(os.environ.get("RAYQUEUE_VALIDATE"))
-
-
-def validate(machine: Machine) -> None:
-    """Called after each event, by the thread that steps the machine. On in all tests, off elsewhere: it is slow."""
-    if _VALIDATES:
-        machine.validate()
+def validate(state_machine: StateMachine) -> None:
+    """Checks the invariants if validation is enabled. Only the thread that drives the state machine may call it."""
+    if _ENABLED:
+        state_machine.validate()

@@ -14,7 +14,7 @@ from rayqueue.actors.options import (
     group_coordinator_name,
     replica_name,
 )
-from rayqueue.client.admin.cluster_status import (
+from rayqueue.cluster_status import (
     ClusterStatus,
     PartitionStatus,
     ProcessStatus,

@@ -15,7 +15,7 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, config_option, connection_options, json_option, name_option
-from rayqueue.config.broker import BROKER_SETTINGS, BrokerConfig, default_data_dir
+from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.config.settings import to_text
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
 from rayqueue.net.addresses import format_address, format_addresses
@@ -23,8 +23,8 @@ from rayqueue.net.addresses import format_address, format_addresses
 if TYPE_CHECKING:
     from rayqueue.actors.options import CoordinatorOptions
     from rayqueue.admin import TopicDescription
-    from rayqueue.client.admin.cluster_status import ClusterStatus, TopicStatus
     from rayqueue.cluster import Cluster
+    from rayqueue.cluster_status import ClusterStatus, TopicStatus
 
 OVERVIEW_TIMEOUT_S = 5.0
 MAX_PARTITION_ERRORS = 5
@@ -162,8 +162,8 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
         cluster = admin.describe_cluster()
         topics = admin.describe_topics(internal=True)
 
-    from rayqueue.client.admin.cluster_status import ClusterStatus, ProcessStatus, partition_problems
     from rayqueue.client.admin.status_groups import with_groups
+    from rayqueue.cluster_status import ClusterStatus, ProcessStatus, partition_problems
 
     def process(role: str, broker_id: int, alive: bool, endpoint: str, node_id: str) -> ProcessStatus:
         return ProcessStatus(role, broker_id, -1, "running" if alive else "gone", "", endpoint, 0, node_id, "", "")
@@ -196,7 +196,7 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
 
 
 def _topic_status(topic: TopicDescription) -> TopicStatus:
-    from rayqueue.client.admin.cluster_status import PartitionStatus, TopicStatus
+    from rayqueue.cluster_status import PartitionStatus, TopicStatus
 
     partitions = [
         PartitionStatus(
@@ -326,5 +326,5 @@ def _start_command(options: CoordinatorOptions) -> str:
         if name in config.topic_defaults:
             words += ["-c", f"{name}={config.topic_defaults[name]}"]
         elif name != "token":
-            words += ["-c", f"{name}={to_text(getattr(config, BROKER_SETTINGS[name].attribute))}"]
+            words += ["-c", f"{name}={to_text(getattr(config, BrokerConfig.lookup(name).attribute))}"]
     return shlex.join(words)

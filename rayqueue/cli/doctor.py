@@ -22,11 +22,11 @@ import rayqueue
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
-from rayqueue.cluster_probe import NodeProbe, probe_ray
 from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
 
 if TYPE_CHECKING:
+    from rayqueue.actors.deployment.probe import NodeProbe
     from rayqueue.admin import ClusterDescription, TopicDescription
 
 OK, WARN, FAIL = "ok", "warn", "fail"
@@ -132,10 +132,13 @@ def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check
 
 def _check_ray() -> Iterator[Check]:
     """Check that Ray is running, and then that each node can run this version of rayqueue."""
-    probe = probe_ray()
-    if probe.version is None:
+    try:
+        from rayqueue.actors.deployment.probe import probe_ray
+    except ModuleNotFoundError:
         yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
-    elif probe.problem:
+        return
+    probe = probe_ray()
+    if probe.problem:
         yield Check("Ray", FAIL, probe.problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
     else:
         lost = f" ({probe.lost} lost)" if probe.lost else ""
@@ -144,9 +147,9 @@ def _check_ray() -> Iterator[Check]:
 
 
 def _check_node(node: NodeProbe) -> Check:
-    name, version, python = f"node {node.where}", rayqueue.__version__, platform.python_version()
+    name, version, python = f"node {node.node}", rayqueue.__version__, platform.python_version()
     install = f"Install rayqueue {version} on this node."
-    if not node.answered:
+    if not node.responded:
         advice = "Check 'ray status', and the logs in Ray's session_latest/logs directory on this node."
         return Check(name, FAIL, f"no Ray worker responded ({node.problem})", advice)
     if node.version is None:

@@ -13,7 +13,7 @@ from rayqueue.cli.options import Connection, connection_options, json_option, pa
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
-    from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMember
+    from rayqueue.client.descriptions import GroupDescription, GroupMember
 
 
 @click.group("group")

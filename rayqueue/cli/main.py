@@ -22,7 +22,7 @@ from rayqueue.cli.group import group_commands
 from rayqueue.cli.log import log_commands
 from rayqueue.cli.perf import perf
 from rayqueue.cli.topic import topic_commands
-from rayqueue.config.hints import TABLES
+from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError
 
 # Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.
@@ -111,7 +111,7 @@ def _option_hint(error: click.NoSuchOption) -> str:
         return "Put options after the full command, as in 'rayqueue topic list --json'."
     setting = error.option_name.lstrip("-").replace("-", ".")
     accepts_settings = any("--config" in parameter.opts for parameter in command.params)
-    if accepts_settings and any(setting in table for table in TABLES.values()):
+    if accepts_settings and any(config.find(setting) for config in CONFIG_CLASSES.values()):
         return f"Use '-c {setting}=VALUE'."
     return _OPTION_HINTS.get(error.option_name, "")
 

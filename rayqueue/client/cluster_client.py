@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from rayqueue.backoff import doubled
+from rayqueue.client.discovery import discover
 from rayqueue.config import settings
 from rayqueue.config.clients import CommonConfig
 from rayqueue.config.names import check_topic_name
@@ -80,9 +81,7 @@ class ClusterClient:
         """
         with self._lock:
             if self._bootstrap is None:
-                from rayqueue.cluster import resolve_bootstrap  # the only way to Ray from a client
-
-                servers, token = resolve_bootstrap(self._config.cluster)
+                servers, (token, *_) = discover(self._config)
                 self._token = self._token or token
                 self._bootstrap = parse_addresses(servers)
             return self._bootstrap

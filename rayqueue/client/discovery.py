@@ -1,17 +1,36 @@
-"""Finds a cluster through Ray, for clients whose `bootstrap.servers` is `auto`."""
+"""Finds a cluster through Ray, for clients whose `bootstrap.servers` is `auto`.
+
+This is the only module through which a client reaches Ray. It imports Ray on first use, so a client with explicit
+addresses does not need it.
+
+Ray's gRPC connections do not survive `fork`. A forked child therefore uses the results that its parent has cached.
+"""
 
 from __future__ import annotations
 
 import os
+import sys
+from typing import NamedTuple
 
 from rayqueue.client.network import Security
 from rayqueue.config import settings
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import CommonConfig
+from rayqueue.errors import ClusterNotRunning, ConfigError
 
-# The latest result for each cluster name. A forked child uses it, because its connection to Ray no longer works.
-_known: dict[str, tuple[str, Security]] = {}
-_inherited: dict[str, tuple[str, Security]] = {}
-os.register_at_fork(after_in_child=lambda: _inherited.update(_known))
+
+class _Location(NamedTuple):
+    bootstrap_servers: str
+    token: str | None
+    broker_config: BrokerConfig
+
+
+# The most recent location of each cluster, by name.
+_locations: dict[str, _Location] = {}
+# The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
+_inherited: dict[str, _Location] = {}
+# Whether this process was forked while its parent was connected to Ray.
+_inherited_ray_connection = False
 
 
 def configured_security(config: CommonConfig) -> Security:
@@ -26,23 +45,63 @@ def configured_security(config: CommonConfig) -> Security:
     )
 
 
-def remember(cluster: str, servers: str, security: Security) -> None:
-    """Stores the address and the credentials of a cluster for child processes."""
-    _known[cluster] = servers, security
-
-
 def discover(config: CommonConfig) -> tuple[str, Security]:
-    """Returns the bootstrap servers and the credentials. Settings override what the cluster reports. This call blocks.
+    """Returns the bootstrap servers and the credentials for `config.cluster`. This call can block for seconds.
+
+    The client's own token and CA file take precedence over the cluster's. A client that asks for TLS never falls back
+    to plaintext.
 
     Raises:
-        ClusterNotRunning: Ray is not running, or it has no cluster with the configured name.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
+        BrokerNotAvailable: The cluster has no active coordinator.
+        ConfigError: The client has TLS settings, and the cluster does not use TLS.
     """
-    if config.cluster in _inherited:
-        servers, found = _inherited[config.cluster]
-    else:
-        from rayqueue.cluster import resolve_bootstrap  # Importing Ray takes a second.
+    servers, token, broker_config = _inherited.get(config.cluster) or _ask_ray(config.cluster)
+    own = configured_security(config)
+    uses_tls = broker_config.security_protocol == "SSL"
+    if not uses_tls and (own.tls or own.ca_location or own.certificate_location):
+        raise ConfigError(
+            f"The client has TLS settings, but the cluster {config.cluster!r} does not use TLS. Start the cluster with "
+            "security.protocol=SSL, or omit the settings."
+        )
+    ca_location = own.ca_location
+    if ca_location is None and os.access(broker_config.ssl_ca_location or "", os.R_OK):
+        ca_location = broker_config.ssl_ca_location
+    return servers, own._replace(token=own.token or token, tls=uses_tls, ca_location=ca_location)
 
-        servers, token = resolve_bootstrap(config.cluster)
-        found = Security(token)
-        remember(config.cluster, servers, found)
-    return servers, Security._make(own or other for own, other in zip(configured_security(config), found, strict=True))
+
+def _ask_ray(name: str) -> _Location:
+    if _inherited_ray_connection:
+        raise ClusterNotRunning(
+            f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
+            f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
+        )
+    from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session  # Importing Ray takes a second.
+
+    ray_actors.check_cluster_name(name)
+    with ray_session.attached():
+        overview = lifecycle.overview(name)
+    return remember(name, overview.bootstrap_servers, overview.options.token, overview.options.config)
+
+
+def remember(name: str, bootstrap_servers: str, token: str | None, broker_config: BrokerConfig) -> _Location:
+    """Caches the location of a cluster for forked children."""
+    _inherited.pop(name, None)
+    location = _locations[name] = _Location(bootstrap_servers, token, broker_config)
+    return location
+
+
+def forget(name: str) -> None:
+    """Removes a cluster that is shutting down from the cache."""
+    _locations.pop(name, None)
+
+
+def _after_fork_in_child() -> None:
+    global _inherited_ray_connection
+    _inherited.update(_locations)
+    # Another thread may have been in the middle of importing Ray.
+    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)
+    _inherited_ray_connection = is_initialized is not None and is_initialized()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,5 +1,12 @@
-"""Validated settings. Every limit has a name here, Kafka's where Kafka has one.
+"""The settings of clients, topics and brokers. They have Kafka's names wherever Kafka has an equivalent.
 
-`Producer({"linger.ms": 5})` and `Producer(linger_ms=5)` are the same. An unknown key is a ConfigError with the
-nearest match; a setting that belongs to something not built yet is a ConfigError that says so.
+Each setting is declared once, as a field of a `Config` class. Parsing, error messages and the settings reference in
+the documentation are derived from that declaration.
 """
+
+# Every class must be defined before a setting is parsed, because the error for a misplaced setting names its owner.
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
+from rayqueue.config.topic import TopicConfig
+
+__all__ = ["AdminConfig", "BrokerConfig", "ConsumerConfig", "ProducerConfig", "TopicConfig"]

@@ -1,37 +1,66 @@
-"""Settings of producers, consumers and admin clients."""
+"""The settings of producers, consumers and admin clients.
+
+The aliases are the names that the Java client, librdkafka (confluent-kafka) and kafka-python use.
+"""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
 from rayqueue.config.settings import (
     INT32_MAX,
     INT64_MAX,
-    Setting,
-    Table,
-    anything,
+    Config,
     boolean,
+    byte_size,
     integer,
+    milliseconds,
     number,
     one_of,
     optional,
-    parse,
-    table,
+    parse_duration,
+    path,
+    setting,
     text,
     token,
+    unchecked,
+    with_unit,
 )
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.errors import ConfigError
 
-GROUP_ID_CHARS_MAX = 249  # as of a topic's name
+# The same limit as for a topic name.
+GROUP_ID_CHARS_MAX = 249
+BY_DURATION = "by_duration"
+
+# A partition leader keeps the sequence numbers of this many batches per producer to detect duplicates.
+_IDEMPOTENT_MAX_IN_FLIGHT = 5
+_ISO_DURATION = re.compile(r"P(?!$)(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?", re.ASCII)
+_OFFSET_RESETS = {
+    **dict.fromkeys(["earliest", "smallest", "beginning"], "earliest"),
+    **dict.fromkeys(["latest", "largest", "end"], "latest"),
+    **dict.fromkeys(["none", "error"], "none"),
+}
+# The attributes of the settings that have no effect without `group.id`.
+_GROUP_ONLY = (
+    "group_instance_id",
+    "enable_auto_commit",
+    "auto_commit_interval_ms",
+    "session_timeout_ms",
+    "heartbeat_interval_ms",
+    "max_poll_interval_ms",
+    "max_poll_interval_action",
+    "partition_assignment",
+)
 
 
-def _addresses(value: Any) -> str:
-    """The list as text; that its entries are host:port is checked by who knows how to read them."""
+def _bootstrap_servers(value: Any) -> str:
+    """Joins a list of addresses. The client parses the addresses when it is created."""
     if isinstance(value, (list, tuple)) and value and all(isinstance(entry, str) for entry in value):
         return ",".join(value)
     if not isinstance(value, str):
@@ -40,96 +69,63 @@ def _addresses(value: Any) -> str:
 
 
 def _cluster_name(value: Any) -> str:
-    """What `start` returns is no name, though it suggests itself."""
-    if not isinstance(value, str):
+    if not isinstance(value, str):  # A common mistake is to pass the handle that `rayqueue.start` returns.
         raise ValueError("the name of a cluster, such as 'default'")
     return text(value)
 
 
-_COMMON = (
-    Setting(
-        "bootstrap.servers",
-        "auto",
-        _addresses,
-        "Broker addresses for the initial connection, as `host:port,host:port` or a list. With `auto`, the client "
-        "finds the cluster through Ray.",
-    ),
-    Setting(
-        "cluster",
-        "default",
-        _cluster_name,
-        "Name of the cluster to find through Ray when `bootstrap.servers` is `auto`.",
-    ),
-    Setting(
-        "token",
-        None,
-        optional(token),
-        "The cluster's access token. If it is not set, the client reads `RAYQUEUE_TOKEN` or gets the token through "
-        "Ray.",
-    ),
-    Setting(
-        "security.protocol",
-        "PLAINTEXT",
-        lambda value: one_of("PLAINTEXT", "SSL")(str(value).upper()),
-        "Protocol of the connections to the cluster: `PLAINTEXT`, or `SSL` for TLS.",
-    ),
-    Setting("ssl.ca.location", None, optional(text), "Path of the PEM file with the CA certificates to trust."),
-    Setting("ssl.certificate.location", None, optional(text), "Path of the PEM file with the client's certificate."),
-    Setting("ssl.key.location", None, optional(text), "Path of the PEM file with the client's private key."),
-    Setting("client.id", "rayqueue", text, "Name that identifies this client in broker logs and group descriptions."),
-    Setting(
-        "request.timeout.ms",
-        10_000,
-        integer(1, INT32_MAX),
-        "Maximum time to wait for the response to a request, in milliseconds.",
-    ),
-    Setting(
-        "retry.backoff.ms",
-        20,
-        integer(1, INT32_MAX),
-        "Time to wait before the first retry of a failed request, in milliseconds.",
-    ),
-    Setting(
-        "retry.backoff.max.ms",
-        500,
-        integer(1, INT32_MAX),
-        "Maximum time to wait between retries, in milliseconds. The wait grows with each failure.",
-    ),
-    Setting(
-        "metadata.max.age.ms",
-        300_000,
-        integer(1, INT32_MAX),
-        "Interval at which the client refreshes its metadata to discover new topics and partitions, in milliseconds.",
-    ),
-    Setting(
-        "socket.connection.setup.timeout.ms",
-        5_000,
-        integer(1, INT32_MAX),
-        "Maximum time to wait for a new connection to be established, in milliseconds.",
-    ),
-)
+def _security_protocol(value: Any) -> str:
+    return one_of("PLAINTEXT", "SSL")(str(value).upper())
 
 
-_DURATION = re.compile(r"P(?!$)(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?", re.ASCII)
-BY_DURATION = "by_duration"
+def _acks(value: Any) -> int:
+    acks = {"all": -1, "-1": -1, "0": 0, "1": 1}.get(str(value))
+    if acks is None:
+        raise ValueError("0, 1 or all")
+    return acks
+
+
+def _retries(value: Any) -> int:
+    """Also accepts infinity, which kafka-python uses for no limit."""
+    return integer(0, INT32_MAX)(INT32_MAX if value == math.inf else value)
+
+
+def _compression(value: Any) -> str:
+    """Also accepts `None`, which kafka-python uses for no compression."""
+    return one_of("none", "lz4", "zstd")("none" if value is None else value)
+
+
+def _partitioner(value: Any) -> Any:
+    synonyms = {"murmur2_random": "default", "murmur2": "hash"}
+    return value if callable(value) else one_of(*PARTITIONERS, synonyms=synonyms)(value)
+
+
+def _kibibytes(value: Any) -> int:
+    return integer(1)(value) * 1024
+
+
+def _zero_as_unlimited(value: Any) -> Any:
+    return INT32_MAX if str(value) == "0" else value
 
 
 def _offset_reset(value: Any) -> str:
-    """The policy; a duration as "by_duration:<ms>"."""
+    """Returns `earliest`, `latest`, `none` or `by_duration:<milliseconds>`."""
     if isinstance(value, timedelta):
-        ms = value // timedelta(milliseconds=1)
+        duration_ms = value // timedelta(milliseconds=1)
     else:
-        name, _, text = str(value).partition(":")
-        if value in ("earliest", "latest", "none"):
-            return str(value)
-        found = _DURATION.fullmatch(text.upper())
-        if name != BY_DURATION or not (found or text.isdigit()):
+        policy, separator, duration = str(value).partition(":")
+        if isinstance(value, str) and not separator and policy.lower() in _OFFSET_RESETS:
+            return _OFFSET_RESETS[policy.lower()]
+        if policy == BY_DURATION and duration.isdecimal():
+            duration_ms = int(duration)
+        elif policy == BY_DURATION and (match := _ISO_DURATION.fullmatch(duration.upper())):
+            days, hours, minutes, seconds = (float(part or 0) for part in match.groups())
+            duration_ms = round(1000 * (seconds + 60 * (minutes + 60 * (hours + 24 * days))))
+        else:
             raise ValueError("earliest, latest, none, by_duration:P1DT2H30M, or a timedelta")
-        days, hours, minutes, seconds = (float(part or 0) for part in found.groups()) if found else (0, 0, 0, 0)
-        ms = round(1000 * (seconds + 60 * (minutes + 60 * (hours + 24 * days)))) if found else int(text)
-    if not 0 <= ms <= INT64_MAX:
+    if not 0 <= duration_ms <= INT64_MAX:
         raise ValueError("a duration of 0 ms or more")
-    return f"{BY_DURATION}:{ms}"
+    return f"{BY_DURATION}:{duration_ms}"
 
 
 def _group_id(value: Any) -> str:
@@ -138,377 +134,373 @@ def _group_id(value: Any) -> str:
     return text(value)
 
 
-def _acks(value: Any) -> int:
-    acks = {"all": -1, "-1": -1, "0": 0, "1": 1}.get(str(value))
-    if acks is None or isinstance(value, bool):
-        raise ValueError("0, 1 or all")
-    return acks
+def _assignor(value: Any) -> str:
+    """Also accepts a classic `partition.assignment.strategy`, and uses its first entry.
+
+    That setting is a list in order of preference. Its entries are names in librdkafka, class names in the Java
+    client, and classes with a `name` in kafka-python. As in KIP-848, `uniform` replaces the round-robin and sticky
+    assignors.
+    """
+    first = value[0] if isinstance(value, (list, tuple)) and value else value
+    name = str(getattr(first, "name", first)).split(",")[0].strip()
+    name = name.removeprefix("org.apache.kafka.clients.consumer.").removesuffix("Assignor").lower()
+    synonyms = dict.fromkeys(["roundrobin", "sticky", "cooperative-sticky", "cooperativesticky"], "uniform")
+    return one_of("uniform", "range", synonyms=synonyms)(name)
 
 
-def _partitioner(value: Any) -> Any:
-    if callable(value):
-        return value
-    return one_of(*PARTITIONERS)(value)
+@dataclass(frozen=True)
+class CommonConfig(Config, kind="client"):
+    """The settings of every client."""
+
+    bootstrap_servers: str = setting(
+        "auto",
+        _bootstrap_servers,
+        "Broker addresses for the initial connection, as `host:port,host:port` or a list. With `auto`, the client "
+        "finds the cluster through Ray.",
+        aliases=["metadata.broker.list"],
+    )
+    cluster: str = setting(
+        "default", _cluster_name, "Name of the cluster to find through Ray when `bootstrap.servers` is `auto`."
+    )
+    token: str | None = setting(
+        None,
+        optional(token),
+        "The cluster's access token. If it is not set, the client reads `RAYQUEUE_TOKEN` or gets the token through "
+        "Ray.",
+        secret=True,
+    )
+    security_protocol: str = setting(
+        "PLAINTEXT",
+        _security_protocol,
+        "Protocol of the connections to the cluster: `PLAINTEXT`, or `SSL` for TLS. If `bootstrap.servers` is `auto`, "
+        "the client uses TLS whenever the cluster does.",
+    )
+    ssl_ca_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the CA certificates that verify the brokers. If it is not set, the client uses the "
+        "cluster's own CA file if `bootstrap.servers` is `auto` and the file is readable, and the system's CA "
+        "certificates otherwise.",
+        aliases=["ssl.cafile"],
+    )
+    ssl_certificate_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the client's certificate chain, for a TLS proxy that requires one. The brokers "
+        "authenticate clients by their token.",
+        aliases=["ssl.certfile"],
+    )
+    ssl_key_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the client's unencrypted private key. If it is not set, the key must be in the "
+        "certificate file.",
+        aliases=["ssl.keyfile"],
+    )
+    client_id: str = setting(
+        "rayqueue", text, "Name that identifies this client in broker logs and group descriptions."
+    )
+    request_timeout_ms: int = setting(
+        10_000,
+        milliseconds(1, INT32_MAX),
+        "Maximum time to wait for the response to a request, in milliseconds.",
+        aliases=["socket.timeout.ms"],
+    )
+    retry_backoff_ms: int = setting(
+        20, milliseconds(1, INT32_MAX), "Time to wait before the first retry of a failed request, in milliseconds."
+    )
+    retry_backoff_max_ms: int = setting(
+        500,
+        milliseconds(1, INT32_MAX),
+        "Maximum time to wait between retries, in milliseconds. The wait grows with each failure.",
+    )
+    metadata_max_age_ms: int = setting(
+        300_000,
+        milliseconds(1, INT32_MAX),
+        "Interval at which the client refreshes its metadata to discover new topics and partitions, in milliseconds.",
+        aliases=["topic.metadata.refresh.interval.ms"],
+    )
+    socket_connection_setup_timeout_ms: int = setting(
+        5_000,
+        milliseconds(1, INT32_MAX),
+        "Maximum time to wait for a new connection to be established, in milliseconds.",
+    )
+
+    def __post_init__(self) -> None:
+        if self.ssl_key_location and not self.ssl_certificate_location:
+            raise ConfigError("ssl.key.location requires ssl.certificate.location.")
+        has_tls_files = self.ssl_ca_location or self.ssl_certificate_location
+        if has_tls_files and self.security_protocol != "SSL" and self.bootstrap_servers != "auto":
+            raise ConfigError("The ssl.* settings require security.protocol=SSL. Without it, nothing is encrypted.")
 
 
-PRODUCER_SETTINGS = table(
-    *_COMMON,
-    Setting(
-        "acks",
+@dataclass(frozen=True)
+class AdminConfig(CommonConfig, kind="admin"):
+    """The settings of an admin client."""
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any]) -> AdminConfig:
+        """Validates the settings and adds the defaults, or raises `ConfigError`."""
+        return cls(**cls.defaults() | cls.normalize(given))
+
+
+@dataclass(frozen=True)
+class ProducerConfig(CommonConfig, kind="producer"):
+    """The settings of a producer.
+
+    Attributes:
+        idempotence_lost: The setting that implicitly disabled idempotence despite `acks=all`, for a warning. It is
+            empty if there is none.
+    """
+
+    acks: int = setting(
         -1,
         _acks,
-        "Acknowledgements that a write requires. `all` (or -1) waits for all in-sync replicas, 1 waits for the "
-        "leader only, and 0 does not wait.",
-    ),
-    Setting(
-        "enable.idempotence",
+        "Acknowledgements that a write requires. `all` (or -1) waits for all in-sync replicas, 1 waits for the leader "
+        "only, and 0 does not wait.",
+        aliases=["request.required.acks"],
+    )
+    enable_idempotence: bool = setting(
         None,
         optional(boolean),
         "Whether retries are guaranteed not to duplicate or reorder records. If it is not set, it is enabled when "
         "`acks` is `all`, `retries` is above 0 and `max.in.flight` is at most 5.",
-    ),
-    Setting(
-        "linger.ms",
+    )
+    linger_ms: float = setting(
         0.0,
-        number(0, 3_600_000),
+        with_unit(parse_duration, number(0, 3_600_000)),
         "Time to wait for more records before sending a batch that is not full, in milliseconds.",
-    ),
-    Setting("batch.size", 256 * 1024, integer(1, 64 << 20), "Target size of a batch for one partition, in bytes."),
-    Setting("max.request.size", 2 << 20, integer(1024, 64 << 20), "Maximum size of one produce request, in bytes."),
-    Setting(
-        "buffer.memory",
+        aliases=["queue.buffering.max.ms"],
+    )
+    batch_size: int = setting(256 * 1024, byte_size(1, 64 << 20), "Target size of a batch for one partition, in bytes.")
+    max_request_size: int = setting(
+        2 << 20,
+        byte_size(1024, 64 << 20),
+        "Maximum size of one produce request, in bytes.",
+        aliases=["message.max.bytes"],
+    )
+    buffer_memory: int = setting(
         64 << 20,
-        integer(1024),
+        byte_size(1024),
         "Maximum total size of unacknowledged records, in bytes. `produce` blocks while the buffer is full.",
-    ),
-    Setting(
-        "max.block.ms",
+        aliases=["queue.buffering.max.kbytes"],
+        convert_alias=_kibibytes,
+    )
+    max_block_ms: int = setting(
         60_000,
-        integer(0, INT32_MAX),
+        milliseconds(0, INT32_MAX),
         "Maximum time that `produce` waits for buffer space or topic metadata, in milliseconds.",
-    ),
-    Setting(
-        "delivery.timeout.ms",
+    )
+    delivery_timeout_ms: int = setting(
         120_000,
-        integer(1, INT32_MAX),
+        milliseconds(1, INT32_MAX),
         "Maximum time to deliver a record, including all retries, in milliseconds. It must be at least `linger.ms`.",
-    ),
-    Setting("retries", INT32_MAX, integer(0, INT32_MAX), "Maximum number of times that a failed batch is sent again."),
-    Setting(
-        "max.in.flight",
+        aliases=["message.timeout.ms"],
+        convert_alias=_zero_as_unlimited,
+    )
+    retries: int = setting(
+        INT32_MAX,
+        _retries,
+        "Maximum number of times that a failed batch is sent again.",
+        aliases=["message.send.max.retries"],
+    )
+    max_in_flight: int = setting(
         5,
         integer(1, 64),
         "Maximum number of unacknowledged requests on one connection. An idempotent producer allows at most 5.",
-    ),
-    Setting(
-        "compression.type",
+        aliases=["max.in.flight.requests.per.connection"],
+    )
+    compression_type: str = setting(
         "none",
-        one_of("none", "lz4", "zstd"),
+        _compression,
         "Compression codec for batches. It applies if the topic's `compression.type` is `producer`.",
-    ),
-    Setting(
-        "partitioner",
+        aliases=["compression.codec"],
+    )
+    partitioner: str | Callable[[bytes | None, int], int] | None = setting(
         None,
         optional(_partitioner),
         "Overrides the topic's `partitioner`. It can also be a function `f(key, partition_count)` that returns a "
         "partition number.",
-    ),
-    Setting(
-        "value.serializer",
-        None,
-        anything,
-        "Converts values to bytes. It is `json`, `utf-8`, or a function that returns bytes.",
-    ),
-    Setting(
-        "key.serializer",
-        None,
-        anything,
-        "Converts keys to bytes. It is `json`, `utf-8`, or a function that returns bytes.",
-    ),
-    Setting("transactional.id", None, anything, "", later="rayqueue does not support transactions"),
-)
+    )
+    value_serializer: Any = setting(
+        None, unchecked, "Converts values to bytes. It is `json`, `utf-8`, or a function that returns bytes."
+    )
+    key_serializer: Any = setting(
+        None, unchecked, "Converts keys to bytes. It is `json`, `utf-8`, or a function that returns bytes."
+    )
+    idempotence_lost: str = ""
 
-CONSUMER_SETTINGS = table(
-    *_COMMON,
-    Setting(
-        "auto.offset.reset",
+    @classmethod
+    def parse(cls, given: Mapping[str, Any]) -> ProducerConfig:
+        """Validates the settings and adds the defaults. `enable_idempotence` is never `None` in the result.
+
+        Raises:
+            ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
+        """
+        config = cls(**cls.defaults() | cls.normalize(given))
+        if config.delivery_timeout_ms < config.linger_ms:
+            raise ConfigError(
+                f"delivery.timeout.ms={config.delivery_timeout_ms} is less than linger.ms={config.linger_ms:g}, so "
+                "records would expire before they are sent. Set it to at least "
+                f"{config.linger_ms + config.request_timeout_ms:g} (linger.ms + request.timeout.ms)."
+            )
+        conflict = config._idempotence_conflict()
+        if config.enable_idempotence is None:
+            return replace(
+                config, enable_idempotence=not conflict, idempotence_lost=conflict if config.acks == -1 else ""
+            )
+        if config.enable_idempotence and conflict:
+            raise ConfigError(
+                f"enable.idempotence cannot be combined with {conflict}. Omit that setting, or set "
+                "enable.idempotence=False."
+            )
+        return config
+
+    def _idempotence_conflict(self) -> str:
+        """Returns the setting that rules out idempotence, or an empty string."""
+        if self.acks != -1:
+            return f"acks={self.acks}"
+        if self.retries == 0:
+            return "retries=0"
+        if self.max_in_flight > _IDEMPOTENT_MAX_IN_FLIGHT:
+            return f"max.in.flight={self.max_in_flight} (above {_IDEMPOTENT_MAX_IN_FLIGHT})"
+        return ""
+
+
+@dataclass(frozen=True)
+class ConsumerConfig(CommonConfig, kind="consumer"):
+    """The settings of a consumer."""
+
+    auto_offset_reset: str = setting(
         "latest",
         _offset_reset,
-        "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of "
-        "the log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that "
-        "far in the past (KIP-1106).",
-    ),
-    Setting(
-        "max.poll.records",
+        "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of the "
+        "log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that far in "
+        "the past (KIP-1106).",
+    )
+    max_poll_records: int = setting(
         500,
         integer(1),
         "Maximum number of records that `consume` returns by default, and that a loop fetches at a time.",
-    ),
-    Setting(
-        "fetch.min.bytes",
+    )
+    fetch_min_bytes: int = setting(
         1,
-        integer(1, 1 << 30),
+        byte_size(1, 1 << 30),
         "Amount of data that a broker collects before it sends records to the consumer, in bytes.",
-    ),
-    Setting(
-        "fetch.max.wait.ms", 500, integer(0, INT32_MAX), "Maximum time to wait for `fetch.min.bytes`, in milliseconds."
-    ),
-    Setting(
-        "fetch.max.bytes",
-        32 << 20,
-        integer(1024),
-        "Maximum amount of data to prefetch from one replica actor, in bytes.",
-    ),
-    Setting(
-        "max.partition.fetch.bytes",
+    )
+    fetch_max_wait_ms: int = setting(
+        500,
+        milliseconds(0, INT32_MAX),
+        "Maximum time to wait for `fetch.min.bytes`, in milliseconds.",
+        aliases=["fetch.wait.max.ms"],
+    )
+    fetch_max_bytes: int = setting(
+        32 << 20, byte_size(1024), "Maximum amount of data to prefetch from one replica actor, in bytes."
+    )
+    max_partition_fetch_bytes: int = setting(
         8 << 20,
-        integer(1024),
+        byte_size(1024),
         "Maximum amount of data to prefetch from one partition, in bytes.",
-    ),
-    Setting("exclude.internal.topics", True, boolean, "Whether subscription patterns skip internal topics."),
-    Setting("enable.auto.offset.store", True, boolean, "Whether returned records are marked for the next commit."),
-    Setting("check.crcs", True, boolean, "Whether to verify the CRC32C checksum of each batch."),
-    Setting(
-        "mapped.reads",
+        aliases=["fetch.message.max.bytes"],
+    )
+    exclude_internal_topics: bool = setting(
+        True,
+        boolean,
+        "Whether subscription patterns skip internal topics such as `__consumer_offsets`. You can always subscribe to "
+        "an internal topic by its name.",
+    )
+    enable_auto_offset_store: bool = setting(
+        True,
+        boolean,
+        "Whether every record that the consumer returns counts as processed for the next commit. If it is false, the "
+        "consumer commits only the offsets that you pass to `store_offsets`.",
+    )
+    check_crcs: bool = setting(True, boolean, "Whether to verify the CRC32C checksum of each batch.")
+    mapped_reads: bool = setting(
         True,
         boolean,
         "Whether to memory-map the segment files of a replica on the same host instead of reading over a socket.",
-    ),
-    Setting(
-        "value.deserializer",
-        None,
-        anything,
-        "Converts values from bytes. It is `json`, `utf-8`, or a function that takes bytes.",
-    ),
-    Setting(
-        "key.deserializer",
-        None,
-        anything,
-        "Converts keys from bytes. It is `json`, `utf-8`, or a function that takes bytes.",
-    ),
-    Setting(
-        "group.id",
+    )
+    value_deserializer: Any = setting(
+        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, or a function that takes bytes."
+    )
+    key_deserializer: Any = setting(
+        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, or a function that takes bytes."
+    )
+    group_id: str | None = setting(
         None,
         optional(_group_id),
         "The consumer group to join. Without a group, the consumer reads all partitions and cannot commit offsets.",
-    ),
-    Setting(
-        "group.instance.id",
+    )
+    group_instance_id: str | None = setting(
         None,
         optional(_group_id),
         "Unique name that makes the consumer a static member (KIP-345). A static member that restarts within "
         "`session.timeout.ms` keeps its partitions.",
-    ),
-    Setting(
-        "enable.auto.commit",
+    )
+    enable_auto_commit: bool = setting(
         True,
         boolean,
         "Whether to commit the offsets of returned records automatically. The consumer commits at the start of a "
         "later poll, before it gives up a partition, and when it closes.",
-    ),
-    Setting(
-        "auto.commit.interval.ms", 5_000, integer(1, INT32_MAX), "Interval between automatic commits, in milliseconds."
-    ),
-    Setting(
-        "session.timeout.ms",
+        aliases=["auto.commit.enable"],
+    )
+    auto_commit_interval_ms: int = setting(
+        5_000, milliseconds(1, INT32_MAX), "Interval between automatic commits, in milliseconds."
+    )
+    session_timeout_ms: int = setting(
         45_000,
-        integer(100, INT32_MAX),
+        milliseconds(100, INT32_MAX),
         "Time without a heartbeat after which the group removes a member, in milliseconds. A member whose connection "
         "closes is removed sooner, after the broker's `group.disconnect.grace.ms`.",
-    ),
-    Setting(
-        "heartbeat.interval.ms",
+    )
+    heartbeat_interval_ms: int = setting(
         3_000,
-        integer(10, INT32_MAX),
+        milliseconds(10, INT32_MAX),
         "Interval between heartbeats to the group coordinator, in milliseconds. It must be at most a third of "
         "`session.timeout.ms`.",
-    ),
-    Setting(
-        "max.poll.interval.ms",
+    )
+    max_poll_interval_ms: int = setting(
         300_000,
-        integer(1, INT32_MAX),
+        milliseconds(1, INT32_MAX),
         "Time between polls after which `max.poll.interval.action` applies, in milliseconds.",
-    ),
-    Setting(
-        "max.poll.interval.action",
+    )
+    max_poll_interval_action: str = setting(
         "warn",
         one_of("warn", "leave"),
         "What happens when `max.poll.interval.ms` is exceeded. `warn` logs a warning and keeps the partitions. "
         "`leave` leaves the group until the next poll, as Kafka does.",
-    ),
-    Setting(
-        "partition.assignment",
+    )
+    partition_assignment: str = setting(
         "uniform",
-        one_of("uniform", "range"),
+        _assignor,
         "How the group assigns partitions. `uniform` balances all partitions and moves as few as possible. `range` "
         "gives each member the same partition numbers in every topic.",
-    ),
-    Setting("isolation.level", "read_uncommitted", text, "", later="rayqueue does not support transactions"),
-)
-
-_OF_GROUPS = (
-    "group.instance.id",
-    "enable.auto.commit",
-    "auto.commit.interval.ms",
-    "session.timeout.ms",
-    "heartbeat.interval.ms",
-    "max.poll.interval.ms",
-    "max.poll.interval.action",
-    "partition.assignment",
-)
-
-ADMIN_SETTINGS = table(*_COMMON)
-
-
-@dataclass(frozen=True)
-class CommonConfig:
-    """What every client has; times in ms."""
-
-    bootstrap_servers: str
-    cluster: str
-    token: str | None = field(repr=False)
-    security_protocol: str
-    ssl_ca_location: str | None
-    ssl_certificate_location: str | None
-    ssl_key_location: str | None
-    client_id: str
-    request_timeout_ms: int
-    retry_backoff_ms: int
-    retry_backoff_max_ms: int
-    metadata_max_age_ms: int
-    socket_connection_setup_timeout_ms: int
-
-
-@dataclass(frozen=True)
-class AdminConfig(CommonConfig):
-    """Checked settings of an AdminClient."""
-
-    @classmethod
-    def parse(cls, given: Mapping[str, Any]) -> AdminConfig:
-        return cls(**_attributes(ADMIN_SETTINGS, given, "admin"))
-
-
-@dataclass(frozen=True)
-class ProducerConfig(CommonConfig):
-    """Checked settings of a Producer.
-
-    Attributes:
-        acks: 0, 1, or -1 for all.
-        idempotence_lost: the setting that keeps a producer with acks=all from being idempotent, where nobody asked for
-            that; empty: none does.
-    """
-
-    acks: int
-    enable_idempotence: bool
-    linger_ms: float
-    batch_size: int
-    max_request_size: int
-    buffer_memory: int
-    max_block_ms: int
-    delivery_timeout_ms: int
-    retries: int
-    max_in_flight: int
-    compression_type: str
-    partitioner: str | Callable[[bytes | None, int], int] | None
-    value_serializer: Any
-    key_serializer: Any
-    idempotence_lost: str
-
-    @classmethod
-    def parse(cls, given: Mapping[str, Any]) -> ProducerConfig:
-        """Checks the settings, alone and against each other.
-
-        Raises:
-            ConfigError: idempotence was asked for and acks, retries or max.in.flight forbid it; or a record would be
-                given up before it has lingered.
-        """
-        values = _attributes(PRODUCER_SETTINGS, given, "producer")
-        linger, delivery = values["linger_ms"], values["delivery_timeout_ms"]
-        if delivery < linger:
-            raise ConfigError(
-                f"delivery.timeout.ms={delivery} is less than linger.ms={linger:g}, so records would expire before "
-                f"they are sent. Set it to at least {linger + values['request_timeout_ms']:g} (linger.ms + "
-                "request.timeout.ms)."
-            )
-        asked = values["enable_idempotence"]
-        lost = _against_idempotence(values) if asked is None and values["acks"] == -1 else ""
-        if asked is None:
-            values["enable_idempotence"] = values["acks"] == -1 and not lost
-        elif asked:
-            _check_idempotence(values)
-        return cls(**values, idempotence_lost=lost)
-
-
-def _against_idempotence(values: Mapping[str, Any]) -> str:
-    if values["retries"] == 0:
-        return "retries=0"
-    return f"max.in.flight={values['max_in_flight']} (above 5)" if values["max_in_flight"] > 5 else ""
-
-
-def _check_idempotence(values: Mapping[str, Any]) -> None:
-    if values["acks"] != -1:
-        raise ConfigError("enable.idempotence requires acks=all. Omit acks, or set enable.idempotence=False.")
-    if values["retries"] == 0:
-        raise ConfigError("enable.idempotence requires retries above 0. Omit retries, or set enable.idempotence=False.")
-    if values["max_in_flight"] > 5:
-        raise ConfigError("enable.idempotence requires max.in.flight to be at most 5.")
-
-
-@dataclass(frozen=True)
-class ConsumerConfig(CommonConfig):
-    """Checked settings of a Consumer."""
-
-    auto_offset_reset: str
-    max_poll_records: int
-    fetch_min_bytes: int
-    fetch_max_wait_ms: int
-    fetch_max_bytes: int
-    max_partition_fetch_bytes: int
-    exclude_internal_topics: bool
-    enable_auto_offset_store: bool
-    check_crcs: bool
-    mapped_reads: bool
-    value_deserializer: Any
-    key_deserializer: Any
-    group_id: str | None
-    group_instance_id: str | None
-    enable_auto_commit: bool
-    auto_commit_interval_ms: int
-    session_timeout_ms: int
-    heartbeat_interval_ms: int
-    max_poll_interval_ms: int
-    max_poll_interval_action: str
-    partition_assignment: str
+        aliases=["group.remote.assignor", "partition.assignment.strategy"],
+    )
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> ConsumerConfig:
-        """Checks the settings, alone and against each other.
+        """Validates the settings and adds the defaults.
 
         Raises:
-            ConfigError: a setting of groups without a group, or heartbeats too rare for the session.
+            ConfigError: A name is unknown, a value is invalid, a group setting is given without `group.id`, or the
+                heartbeat interval is too long for the session timeout.
         """
-        values = _attributes(CONSUMER_SETTINGS, given, "consumer")
-        named = {key.replace("_", ".") for key in given}
-        if not values["group_id"]:
-            _check_alone(named, values)
-        session, heartbeat = values["session_timeout_ms"], values["heartbeat_interval_ms"]
-        if 3 * heartbeat > session:
-            if "heartbeat.interval.ms" in named:
-                raise ConfigError(
-                    f"heartbeat.interval.ms={heartbeat} is too long for session.timeout.ms={session}. Set it to at "
-                    f"most {session // 3}, a third of the session timeout."
-                )
-            values["heartbeat_interval_ms"] = max(10, session // 3)
-        return cls(**values)
-
-
-def _check_alone(named: set[str], values: Mapping[str, Any]) -> None:
-    """A setting that would be without effect is refused; to commit nothing is what a consumer without a group does."""
-    for name in _OF_GROUPS:
-        if name in named and not (name == "enable.auto.commit" and not values["enable_auto_commit"]):
-            raise ConfigError(f"{name} applies only to consumer groups. Set group.id, or omit {name}.")
-
-
-def _attributes(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any]:
-    values = parse(settings, given, what)
-    return {s.attribute: values[s.name] for s in settings.values() if not s.later}
+        values = cls.normalize(given)
+        config = cls(**cls.defaults() | values)
+        if config.group_id is None:
+            for attribute in _GROUP_ONLY:
+                # A consumer without a group never commits, so `enable.auto.commit=false` is accurate.
+                if values.get(attribute) not in (None, False):
+                    name = attribute.replace("_", ".")
+                    raise ConfigError(f"{name} applies only to consumer groups. Set group.id, or omit {name}.")
+        longest_interval_ms = config.session_timeout_ms // 3
+        if config.heartbeat_interval_ms <= longest_interval_ms:
+            return config
+        if "heartbeat_interval_ms" in values:
+            raise ConfigError(
+                f"heartbeat.interval.ms={config.heartbeat_interval_ms} is too long for session.timeout.ms="
+                f"{config.session_timeout_ms}. Set it to at most {longest_interval_ms}, a third of the session timeout."
+            )
+        return replace(config, heartbeat_interval_ms=longest_interval_ms)

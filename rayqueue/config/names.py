@@ -1,4 +1,4 @@
-"""What a topic may be called."""
+"""The rules for topic names, and the names of the internal topics."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ import re
 from rayqueue.errors import InvalidTopic
 
 MAX_NAME_LENGTH = 249
-# Offsets and members of the consumer groups. Partition k is the log of shard k of the groups.
+# Stores the members and the offsets of consumer groups. Each partition is the log of one shard of the groups.
 GROUPS_TOPIC = "__consumer_offsets"
-# The cluster's own: made, and written to, by nobody else.
+# Only the cluster's own processes may create these topics or write to them.
 INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, "__transaction_state"})
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 
 
 def check_topic_name(name: str) -> None:
-    """Raises InvalidTopic unless the name can be a topic's (Kafka's rule)."""
+    """Raises `InvalidTopic` if the name is not a valid topic name. The rule is the same as in Kafka."""
     if not isinstance(name, str):
         raise InvalidTopic(f"A topic name must be a str, not {type(name).__name__}.")
     if name in (".", ".."):
         raise InvalidTopic(f"{name!r} is not a valid topic name. Choose a different name.")
     if not _NAME.fullmatch(name):
         shown = name if len(name) <= 60 else name[:57] + "..."
-        instead = " A subscription pattern must start with '^'." if "*" in name else ""
+        hint = " A subscription pattern must start with '^'." if "*" in name else ""
         raise InvalidTopic(
             f"{shown!r} is not a valid topic name. Use 1 to {MAX_NAME_LENGTH} characters from a-z, A-Z, 0-9, "
-            f"'.', '_' and '-'.{instead}"
+            f"'.', '_' and '-'.{hint}"
         )

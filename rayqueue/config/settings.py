@@ -1,48 +1,295 @@
-"""The machinery of settings: a table of `Setting`s, and how a mapping of names to values becomes a checked dict."""
+"""Declares, validates and parses settings.
+
+A group of settings is a frozen dataclass that derives from `Config`. Each field is declared with `setting`, and its
+name with dots instead of underscores is the name of the setting.
+
+A validator takes a value, which may also be given as text, and returns it in canonical form. It accepts its own
+results. For an invalid value, it raises a `ValueError` whose message completes the sentence "The setting must be ...".
+"""
 
 from __future__ import annotations
 
+import dataclasses
+import difflib
+import functools
+import os
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
-from typing import Any
+from typing import Any, ClassVar
 
 from rayqueue.errors import ConfigError
 
 INT32_MAX = 2**31 - 1
 INT64_MAX = 2**63 - 1
 
+Validator = Callable[[Any], Any]
+
 DURATION_UNITS = {"ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 SIZE_UNITS = {
     **{"b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12},
     **{"kib": 2**10, "mib": 2**20, "gib": 2**30, "tib": 2**40},
 }
-# Settings that are measured in bytes although their Kafka names do not contain "bytes".
-_OTHER_SIZE_SETTINGS = {"batch.size", "max.request.size", "buffer.memory", "log.cleaner.dedupe.buffer.size"}
 _QUANTITY = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
 
+_PASS_TOPIC = "Pass the topic as an argument, as in Consumer('clicks') or produce('clicks', value)."
+_NO_TRANSACTIONS = "rayqueue does not support transactions."
+# Advice for Kafka settings that have no equivalent. A key that ends with a dot matches every name with that prefix.
+_UNSUPPORTED = {
+    "enable.partition.eof": 'Pass stop_at="latest" to end a loop at the end of the log.',
+    "consumer.timeout.ms": 'Pass stop_at="latest" to end a loop at the end of the log, or call poll() with a timeout.',
+    "group.protocol": "Groups always use the consumer protocol of KIP-848. Omit the setting.",
+    "isolation.level": _NO_TRANSACTIONS,
+    "transactional.id": _NO_TRANSACTIONS,
+    "num.partitions": "Pass partitions to create_topic().",
+    "partitions": "Pass partitions to create_topic(), or call create_partitions() to add partitions.",
+    "replication.factor": "Pass replication_factor to create_topic(), or call reassign_partitions() to change it.",
+    "brokers": "Pass the addresses as 'bootstrap.servers'.",
+    "topic": _PASS_TOPIC,
+    "topics": _PASS_TOPIC,
+    "sasl.": "rayqueue's clients do not use SASL. They authenticate with the setting 'token'.",
+}
 
-def parse_duration(text: str) -> int:
-    """Convert a duration such as `500ms`, `90s`, `1.5h` or `7d` to milliseconds.
+
+# Declarations
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """The declaration of one setting.
+
+    Attributes:
+        name: The name with dots, such as `linger.ms`.
+        default: The value that applies if the setting is omitted.
+        check: The validator.
+        doc: The description in the settings reference.
+        aliases: The names that other Kafka clients use for this setting.
+        convert_alias: Converts a value that was given under an alias, if the alias has another unit or range.
+    """
+
+    name: str
+    default: Any
+    check: Validator
+    doc: str
+    aliases: Sequence[str]
+    convert_alias: Validator | None
+
+    @property
+    def attribute(self) -> str:
+        """The name with underscores, such as `linger_ms`."""
+        return self.name.replace(".", "_")
+
+
+def setting(
+    default: Any,
+    check: Validator,
+    doc: str,
+    *,
+    aliases: Sequence[str] = (),
+    convert_alias: Validator | None = None,
+    secret: bool = False,
+) -> Any:
+    """Declares a field of a `Config` class as a `Setting`. A `secret` value does not appear in the `repr`."""
+    return dataclasses.field(repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias)})
+
+
+# Maps "producer", "topic" and the other kinds to their classes.
+CONFIG_CLASSES: dict[str, type[Config]] = {}
+
+
+@dataclasses.dataclass(frozen=True)
+class Config:
+    """The base class of a group of validated settings.
+
+    A subclass passes `kind`, the word for its settings in error messages: `class TopicConfig(Config, kind="topic")`.
+    """
+
+    kind: ClassVar[str]
+
+    def __init_subclass__(cls, kind: str) -> None:
+        cls.kind = kind
+        CONFIG_CLASSES[kind] = cls
+
+    @classmethod
+    @functools.cache
+    def settings(cls) -> dict[str, Setting]:
+        """Returns the declarations, by dotted name."""
+        declared = [
+            Setting(field.name.replace("_", "."), *field.metadata["setting"])
+            for field in dataclasses.fields(cls)
+            if "setting" in field.metadata
+        ]
+        return {declaration.name: declaration for declaration in declared}
+
+    @classmethod
+    def find(cls, key: str) -> Setting | None:
+        """Returns the setting that has this name or alias, in either spelling, or `None`."""
+        name = key.replace("_", ".")
+        settings = cls.settings()
+        return settings.get(name) or next((other for other in settings.values() if name in other.aliases), None)
+
+    @classmethod
+    def lookup(cls, key: str) -> Setting:
+        """Returns the setting that has this name or alias, or raises a `ConfigError` with advice."""
+        if not isinstance(key, str):
+            raise ConfigError(f"The name of a setting must be a string, not {key!r}.")
+        found = cls.find(key)
+        if found is None:
+            raise ConfigError(f"Unknown {cls.kind} setting {key!r}. {cls._advice(key.replace('_', '.'))}")
+        return found
+
+    @classmethod
+    def normalize(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Validates each given setting, and returns the canonical values by attribute name. It adds no defaults.
+
+        Raises:
+            ConfigError: A name is unknown, a value is invalid, or two names of one setting have different values.
+        """
+        values: dict[str, Any] = {}
+        keys: dict[str, str] = {}
+        for key, value in given.items():
+            declared = cls.lookup(key)
+            name = key.replace("_", ".")
+            convert = declared.convert_alias if name != declared.name else None
+            try:
+                checked = declared.check(value if convert is None else convert(value))
+            except ConfigError:
+                raise
+            except ValueError as error:
+                raise ConfigError(f"{name} must be {error}, not {value!r}.") from None
+            first_key = keys.setdefault(declared.attribute, key)
+            if values.setdefault(declared.attribute, checked) != checked:
+                raise ConfigError(
+                    f"{first_key!r} and {key!r} are the same setting but have different values. Omit one."
+                )
+        return values
+
+    @classmethod
+    def defaults(cls) -> dict[str, Any]:
+        """Returns the default of every setting, by attribute name."""
+        return {declared.attribute: declared.default for declared in cls.settings().values()}
+
+    @classmethod
+    def _accepted_names(cls) -> list[str]:
+        return list(cls.settings())
+
+    @classmethod
+    def _advice(cls, name: str) -> str:
+        for prefix, advice in _UNSUPPORTED.items():
+            if name == prefix or (prefix.endswith(".") and name.startswith(prefix)):
+                return advice
+        for kind, owner in CONFIG_CLASSES.items():
+            if owner.find(name):
+                return f"It is a {kind} setting."
+        names = sorted(cls._accepted_names())
+        similar = difflib.get_close_matches(name, names, n=1, cutoff=0.6)
+        return f"Did you mean {similar[0]!r}?" if similar else f"The valid settings are {', '.join(names)}."
+
+
+def merge(config: Mapping[str, Any] | None, keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Combines a client's dict of settings with its keyword arguments.
+
+    Two different names of one setting are both kept. `Config.normalize` compares their values.
+
+    Raises:
+        ConfigError: `config` is not a mapping, or both arguments have the same key with different values.
+    """
+    if config is None:
+        return dict(keywords)
+    if not isinstance(config, Mapping):
+        raise ConfigError(
+            f"Settings must be a dict or keyword arguments, not {type(config).__name__}. Pass an address as "
+            "bootstrap_servers, or the name of a cluster as cluster."
+        )
+    for key, value in keywords.items():
+        if key in config and config[key] != value:
+            raise ConfigError(f"The setting {key!r} is given twice with different values. Omit one.")
+    return {**config, **keywords}
+
+
+def to_text(value: Any) -> str:
+    """Formats a validated value as it is stored in the metadata log and displayed."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    return "" if value is None else str(value)
+
+
+# Validators
+
+
+def integer(low: int, high: int = INT64_MAX) -> Validator:
+    """Returns a validator for an integer from `low` to `high`."""
+    expected = f"a whole number {_describe_range(low, high)}"
+
+    def check(value: Any) -> int:
+        if isinstance(value, bool) or (isinstance(value, float) and not value.is_integer()):
+            raise ValueError(expected)
+        try:
+            result = int(value)
+        except (TypeError, ValueError):
+            raise ValueError(expected) from None
+        if not low <= result <= high:
+            raise ValueError(expected if result < low else f"a whole number from {low} to {high}")
+        return result
+
+    return check
+
+
+def number(low: float, high: float) -> Validator:
+    """Returns a validator for a float from `low` to `high`."""
+    expected = f"a number {_describe_range(low, high)}"
+
+    def check(value: Any) -> float:
+        try:
+            result = float(value)
+        except (TypeError, ValueError):
+            raise ValueError(expected) from None
+        if isinstance(value, bool) or not low <= result <= high:
+            raise ValueError(f"a number from {low} to {high}" if result > high else expected)
+        return result
+
+    return check
+
+
+def _describe_range(low: float, high: float) -> str:
+    return f"of at least {low}" if high in (INT32_MAX, INT64_MAX) else f"from {low} to {high}"
+
+
+def milliseconds(low: int, high: int = INT64_MAX) -> Validator:
+    """Returns a validator for an integer number of milliseconds, or a duration such as `"30s"`."""
+    return with_unit(parse_duration, integer(low, high))
+
+
+def byte_size(low: int, high: int = INT64_MAX) -> Validator:
+    """Returns a validator for an integer number of bytes, or a size such as `"64KiB"`."""
+    return with_unit(parse_size, integer(low, high))
+
+
+def with_unit(parse: Callable[[str], int], check: Validator) -> Validator:
+    """Returns a validator that converts text with a unit suffix through `parse` before it applies `check`."""
+    return lambda value: check(parse(value) if isinstance(value, str) and value.strip()[-1:].isalpha() else value)
+
+
+def parse_duration(value: str) -> int:
+    """Converts a duration such as `500ms`, `90s`, `1.5h` or `7d` to milliseconds.
 
     Raises:
         ValueError: The text is not a duration, or not a whole number of milliseconds.
     """
-    return _parse_quantity(text, DURATION_UNITS, "milliseconds, or a duration such as 7d (ms, s, m, h, d, w)")
+    return _parse_quantity(value, DURATION_UNITS, "milliseconds, or a duration such as 7d (ms, s, m, h, d, w)")
 
 
-def parse_size(text: str) -> int:
-    """Convert a size such as `64KiB` (powers of 1,024) or `10MB` (powers of 1,000) to bytes.
+def parse_size(value: str) -> int:
+    """Converts a size such as `64KiB` (powers of 1,024) or `10MB` (powers of 1,000) to bytes.
 
     Raises:
         ValueError: The text is not a size, or not a whole number of bytes.
     """
-    return _parse_quantity(text, SIZE_UNITS, "bytes, or a size such as 1GiB (B, KB, MB, GB, TB, KiB, MiB, GiB, TiB)")
+    return _parse_quantity(value, SIZE_UNITS, "bytes, or a size such as 1GiB (B, KB, MB, GB, TB, KiB, MiB, GiB, TiB)")
 
 
-def _parse_quantity(text: str, units: Mapping[str, int], expected: str) -> int:
-    match = _QUANTITY.fullmatch(text.strip().lower())
+def _parse_quantity(value: str, units: Mapping[str, int], expected: str) -> int:
+    match = _QUANTITY.fullmatch(value.strip().lower())
     if match and match[2] in units:
         amount = Fraction(match[1]) * units[match[2]]
         if amount.denominator == 1:
@@ -50,90 +297,8 @@ def _parse_quantity(text: str, units: Mapping[str, int], expected: str) -> int:
     raise ValueError(f"a whole number of {expected}")
 
 
-def _convert_unit(name: str, value: Any) -> Any:
-    """Convert a value with a unit suffix to the base unit of the setting. Other values are returned unchanged."""
-    if not isinstance(value, str) or not value.strip()[-1:].isalpha():
-        return value
-    if name.endswith(".ms"):
-        return parse_duration(value)
-    if "bytes" in name.split(".") or name in _OTHER_SIZE_SETTINGS:
-        return parse_size(value)
-    return value
-
-
-@dataclass(frozen=True)
-class Setting:
-    """One setting.
-
-    Attributes:
-        name: Kafka's dotted name.
-        default: its value when nobody sets it.
-        check: takes the given value (also as text), returns the value to use, raises ValueError with what is asked.
-        doc: what it does, in a line.
-        later: what has to be built before it works; setting it is a ConfigError.
-    """
-
-    name: str
-    default: Any
-    check: Callable[[Any], Any]
-    doc: str
-    later: str = ""
-
-    @property
-    def attribute(self) -> str:
-        """The name as a keyword argument."""
-        return self.name.replace(".", "_")
-
-
-Table = dict[str, Setting]
-
-
-def table(*settings: Setting) -> Table:
-    """Settings by name."""
-    return {setting.name: setting for setting in settings}
-
-
-def _span(low: float, high: float) -> str:
-    """A range in words; the largest numbers there are bound nothing that a reader cares for."""
-    return f"of at least {low}" if high in (INT32_MAX, INT64_MAX) else f"from {low} to {high}"
-
-
-def integer(low: int, high: int = INT64_MAX) -> Callable[[Any], int]:
-    """A whole number in [low, high]."""
-    wanted = f"a whole number {_span(low, high)}"
-
-    def check(value: Any) -> int:
-        if isinstance(value, bool) or (isinstance(value, float) and not value.is_integer()):
-            raise ValueError(wanted)
-        try:
-            number = int(value)
-        except (TypeError, ValueError):
-            raise ValueError(wanted) from None
-        if not low <= number <= high:
-            raise ValueError(wanted if number < low else f"a whole number from {low} to {high}")
-        return number
-
-    return check
-
-
-def number(low: float, high: float) -> Callable[[Any], float]:
-    """A number in [low, high]."""
-    wanted = f"a number {_span(low, high)}"
-
-    def check(value: Any) -> float:
-        try:
-            result = float(value)
-        except (TypeError, ValueError):
-            raise ValueError(wanted) from None
-        if isinstance(value, bool) or not low <= result <= high:
-            raise ValueError(f"a number from {low} to {high}" if result > high else wanted)
-        return result
-
-    return check
-
-
 def boolean(value: Any) -> bool:
-    """True or False, also as text."""
+    """Validates a `bool`, or the text `true` or `false` in any case."""
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value.lower() in ("true", "false"):
@@ -141,19 +306,20 @@ def boolean(value: Any) -> bool:
     raise ValueError("true or false")
 
 
-def one_of(*choices: str) -> Callable[[Any], str]:
-    """One of some words."""
+def one_of(*choices: str, synonyms: Mapping[str, str] | None = None) -> Validator:
+    """Returns a validator for one of the `choices`. `synonyms` maps the words of other Kafka clients to a choice."""
+    accepted = {**{choice: choice for choice in choices}, **(synonyms or {})}
 
     def check(value: Any) -> str:
-        if not isinstance(value, str) or value not in choices:
+        if not isinstance(value, str) or value not in accepted:
             raise ValueError("one of " + ", ".join(choices))
-        return value
+        return accepted[value]
 
     return check
 
 
 def text(value: Any) -> str:
-    """Any text that can be sent: what bytes of another encoding became (in `sys.argv`, or a file's name) cannot."""
+    """Validates a string that can be encoded as UTF-8. Command-line arguments and file names can have surrogates."""
     if not isinstance(value, str):
         raise ValueError("text")
     try:
@@ -163,93 +329,29 @@ def text(value: Any) -> str:
     return value
 
 
+def path(value: Any) -> str:
+    """Validates a file path, given as a string or as a path object."""
+    if not isinstance(value, (str, os.PathLike)):
+        raise ValueError("a path")
+    return text(os.fspath(value))
+
+
 def token(value: Any) -> str:
-    """Parses an access token, which must be printable ASCII.
+    """Validates an access token.
 
     Raises:
-        ConfigError: it is none. Unlike the errors of other settings, this one does not show the value.
+        ConfigError: The token is not printable ASCII. Unlike the errors of other settings, it omits the value.
     """
     if not (isinstance(value, str) and value.isascii() and value.isprintable()):
         raise ConfigError("token (or RAYQUEUE_TOKEN) must consist of printable ASCII characters, without a line break.")
     return value
 
 
-def optional(check: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """None, or what `check` takes."""
+def optional(check: Validator) -> Validator:
+    """Returns a validator that accepts `None` in addition to the values of `check`."""
     return lambda value: None if value is None else check(value)
 
 
-def anything(value: Any) -> Any:
-    """A value that is checked where it is used."""
+def unchecked(value: Any) -> Any:
+    """Accepts any value. The code that uses the setting validates it."""
     return value
-
-
-def resolve(settings: Table, key: str, what: str) -> Setting:
-    """The setting called `key`, dotted or with underscores.
-
-    Raises:
-        ConfigError: there is none; the message has the nearest name. Or it is not built yet.
-    """
-    setting = settings.get(key) or settings.get(key.replace("_", "."))
-    if setting is None:
-        from rayqueue.config.hints import hint  # it knows all tables, which are made with this module
-
-        raise ConfigError(f"Unknown {what} setting {key!r}. {hint(key.replace('_', '.'), settings, what)}")
-    if setting.later:
-        raise ConfigError(f"The {what} setting {setting.name!r} is not available, because {setting.later}.")
-    return setting
-
-
-def merge(config: Mapping[str, Any] | None, keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """One mapping of a client's dict and its keyword arguments.
-
-    Raises:
-        ConfigError: the same setting stands in both with two values.
-    """
-    if config is not None and not isinstance(config, Mapping):
-        where = "Pass an address as bootstrap_servers, or the name of a cluster as cluster."
-        raise ConfigError(f"Settings must be a dict or keyword arguments, not {type(config).__name__}. {where}")
-    merged: dict[str, Any] = dict(config or {})
-    spelled = {key.replace("_", "."): key for key in merged}
-    for key, value in keywords.items():
-        other = spelled.get(key.replace("_", "."))
-        if other is not None and merged[other] != value:
-            raise ConfigError(f"The setting {key!r} is given twice, as {merged[other]!r} and as {value!r}.")
-        if other is None:
-            merged[key] = value
-    return merged
-
-
-def parse(settings: Table, given: Mapping[str, Any], what: str) -> dict[str, Any]:
-    """Checked values of all settings of a table, by dotted name.
-
-    Args:
-        settings: the table.
-        given: what was set, by dotted or underscored name.
-        what: "topic", "producer", ... for messages.
-
-    Raises:
-        ConfigError: a name is unknown, or a value is not what the setting takes.
-    """
-    values = {name: setting.default for name, setting in settings.items()}
-    for key, value in given.items():
-        setting = resolve(settings, key, what)
-        try:
-            values[setting.name] = setting.check(_convert_unit(setting.name, value))
-        except ConfigError:
-            raise
-        except ValueError as error:
-            raise ConfigError(f"{setting.name} must be {error}, not {value!r}.") from None
-    return values
-
-
-def checked_text(settings: Table, key: str, value: Any, what: str) -> str:
-    """A setting's value in its one spelling, however it was given ("True", 6e4). Args, Raises: as `parse`."""
-    return to_text(parse(settings, {key: value}, what)[resolve(settings, key, what).name])
-
-
-def to_text(value: Any) -> str:
-    """A value as it is kept in the metadata log and shown."""
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return "" if value is None else str(value)

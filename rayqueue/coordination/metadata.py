@@ -18,7 +18,7 @@ import msgspec
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import to_text
-from rayqueue.config.topic import BY_HASH, TOPIC_SETTINGS, TopicConfig
+from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.protocol.controller import (
     BrokerInfo,
@@ -42,7 +42,7 @@ ProcessKey = tuple[int, int]
 BROKER, COORDINATOR, GROUPS = -1, -2, -3
 
 _SUPERSEDED_MAX = 16
-_BUILT_IN_CONFIGS = {name: to_text(setting.default) for name, setting in TOPIC_SETTINGS.items()}
+_BUILT_IN_CONFIGS = {name: to_text(setting.default) for name, setting in TopicConfig.settings().items()}
 
 # --- Records ---
 

@@ -12,8 +12,7 @@ from typing import Protocol
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, check_topic_name
-from rayqueue.config.settings import to_text
-from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
+from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.brokers import SessionTimeouts
 from rayqueue.coordination.metadata import (
     MIN_INSYNC_REPLICAS,
@@ -280,7 +279,7 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
     """Sets and removes overrides of a topic atomically. The response waits for the connected replica actors."""
     try:
         topic = _find_topic(state, request.name)
-        changes = {topic_setting_name(key): value for key, value in request.configs.items()}
+        changes = {TopicConfig.lookup(key).name: value for key, value in request.configs.items()}
         if len(changes) < len(request.configs):
             raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
         protected = sorted(changes.keys() - INTERNAL_TOPIC_ALTERABLE_SETTINGS)
@@ -404,15 +403,10 @@ def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dic
     """Validates topic settings, and returns them with dotted names and canonical values.
 
     Raises:
-        ConfigError: A setting is unknown, invalid or given twice, or it contradicts another one.
+        ConfigError: A setting is unknown, invalid or given with two values, or it contradicts another one.
     """
     TopicConfig.parse(given)
-    overrides: dict[str, str] = {}
-    for key, value in given.items():
-        name = topic_setting_name(key)
-        if name in overrides:
-            raise ConfigError(f"The setting {name!r} is given twice. Remove one of them.")
-        overrides[name] = to_text(TOPIC_SETTINGS[name].check(value))
+    overrides = TopicConfig.to_texts(given)
     if int(overrides.get("max.message.bytes", 0)) > max_request_bytes:
         raise ConfigError(
             f"max.message.bytes={overrides['max.message.bytes']} exceeds the brokers' "

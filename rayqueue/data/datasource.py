@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayqueue.client.arguments import column_names
 from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.layout import TopicLayout
-from rayqueue.config.clients import ADMIN_SETTINGS, ConsumerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.blocks import even, rows_of
 from rayqueue.data.columns import dataset_schema, row_bytes
 from rayqueue.data.connection import Connection, connected
@@ -83,7 +83,7 @@ def read_topic(
     check_on_missing(on_missing)
     names = column_names(columns)
     for_ray = {name: options.pop(name) for name in list(options) if name in READ_ARGUMENTS}
-    common = {name: options.pop(name) for name in list(options) if name.replace("_", ".") in ADMIN_SETTINGS}
+    common = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connected(common) as (client, connection):
         connection.update(options)
         config = ConsumerConfig.parse(connection)

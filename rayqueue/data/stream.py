@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.layout import TopicLayout
-from rayqueue.config.clients import ADMIN_SETTINGS, ConsumerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.columns import dataset_schema
 from rayqueue.data.connection import connected
 from rayqueue.data.range_consumer import RangeConsumer
@@ -73,7 +73,7 @@ def stream_topic(
     positive_int(max_records, "max_records")
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if name.replace(".", "_") in _OF_MEMBERS}
-    common = {name: value for name, value in settings.items() if name.replace("_", ".") in ADMIN_SETTINGS}
+    common = {name: value for name, value in settings.items() if AdminConfig.find(name)}
     with connected(common) as (client, _):
         dataset_schema(TopicLayout(client.topic(topic)), column_names(columns))
     # Here and below as they were given: in the life of a stream all brokers may move, and "auto" finds them anew.

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
-from rayqueue.config.settings import INT32_MAX, INT64_MAX, Setting, integer, number, optional, parse, table
+from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.errors import ConfigError
 
 AVAILABLE_NOW = "available_now"
 TriggerLike = float | timedelta | Literal["available_now"] | Mapping[str, Any]
 
-_SETTINGS = table(
-    Setting("seconds", None, optional(number(0, INT32_MAX)), "from the beginning of a dataset to that of the next"),
-    Setting("records", None, optional(integer(1, INT64_MAX)), "as soon as there are so many"),
-)
+
+@dataclass(frozen=True)
+class _TriggerConfig(Config, kind="trigger"):
+    """The keys of a trigger that is given as a dict."""
+
+    seconds: float | None = setting(None, optional(number(0, INT32_MAX)), "Time between the starts of two datasets.")
+    records: int | None = setting(None, optional(integer(1)), "Number of new records at which a dataset starts.")
 
 
 class Trigger(NamedTuple):
@@ -50,7 +54,7 @@ class Trigger(NamedTuple):
                 "trigger must be a number of seconds, 'available_now', or a dict with 'seconds', 'records' or both, "
                 f"not {given!r}."
             )
-        values = parse(_SETTINGS, given, "trigger")
+        values = _TriggerConfig.defaults() | _TriggerConfig.normalize(given)
         if values["seconds"] is None and values["records"] is None:
             raise ConfigError(f"trigger must contain 'seconds', 'records' or both, not {dict(given)!r}.")
         seconds = values["seconds"]

@@ -1,7 +1,7 @@
 """Cuts connections between the nodes of an `InProcessCluster`.
 
 Each actor opens its connections through a connector from this module. The clients in the same process do not use a
-connector, so this module wraps `BlockingClient.connect` while at least one cluster is running.
+connector, so this module wraps `SocketTransport._connect_socket` while at least one cluster is running.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Literal, NamedTuple
 from unittest import mock
 
+from rayqueue.client.drivers import SocketTransport
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.blocking import BlockingClient, BlockingConnection
 from rayqueue.net.connection import ClientConnection, Connector
@@ -130,7 +131,7 @@ class FaultyConnector(Connector):
 
 
 class _ClientInterceptor:
-    """Wraps `BlockingClient.connect` while at least one network is attached."""
+    """Wraps `SocketTransport._connect_socket` while at least one network is attached."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -161,6 +162,21 @@ class _ClientInterceptor:
             return connection
 
         self._patches.enter_context(mock.patch.object(BlockingClient, "connect", connect))
+
+        real_connect_socket = SocketTransport._connect_socket
+
+        async def connect_socket(transport: SocketTransport) -> None:
+            port = transport._connection.endpoint.port
+            for network in self._networks:
+                network.check_link(CLIENT, port)
+            await real_connect_socket(transport)
+            for network in self._networks:
+                network.track(transport, CLIENT, port, abort)
+
+        def abort(transport: SocketTransport) -> None:
+            transport._lost(ConnectionResetError("The test has cut this link."))
+
+        self._patches.enter_context(mock.patch.object(SocketTransport, "_connect_socket", connect_socket))
 
 
 _client_interceptor = _ClientInterceptor()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rayqueue.client.admin.cluster_status import ProcessStatus
+from rayqueue.cluster_status import ProcessStatus
 from rayqueue.errors import RayQueueError
 from tests.chaos.member import GROUP, SESSION_MS
 from tests.chaos.waiting import NotYet, pause, until

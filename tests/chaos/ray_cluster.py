@@ -20,7 +20,7 @@ import ray
 from ray.cluster_utils import Cluster as RayCluster
 
 import rayqueue
-from rayqueue.client.admin.cluster_status import ClusterStatus, ProcessStatus
+from rayqueue.cluster_status import ClusterStatus, ProcessStatus
 from rayqueue.errors import RayQueueError
 from tests.chaos.processes import descendants, running, send
 from tests.chaos.waiting import until

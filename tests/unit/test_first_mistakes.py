@@ -29,9 +29,6 @@ ADDRESS = "127.0.0.1:1"  # nobody listens there, and nothing here asks
     ("make", "setting", "told"),
     [
         (rayqueue.Producer, {"bootstrap.server": ADDRESS}, "bootstrap.servers"),
-        (rayqueue.Producer, {"metadata.broker.list": ADDRESS}, "bootstrap.servers"),
-        (rayqueue.Producer, {"message.timeout.ms": 5}, "delivery.timeout.ms"),
-        (rayqueue.Producer, {"max.in.flight.requests.per.connection": 5}, "max.in.flight"),
         (rayqueue.Producer, {"sasl.mechanism": "PLAIN"}, "sasl.mechanism"),
         (rayqueue.Producer, {"group.id": "g"}, "group.id"),
         (rayqueue.Producer, {"nonsense": 5}, "nonsense"),

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
-from rayqueue.client.admin.group_descriptions import GroupOffset
 from rayqueue.client.admin.logs import LogAnswer, ask_logs
 from rayqueue.client.admin.partitions import partition_of
 from rayqueue.client.arguments import as_int64, partition_key, timestamp_ms, topic_names
 from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.descriptions import GroupOffset
 from rayqueue.client.leader_queries import Question, query_offsets, try_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
 from rayqueue.protocol.controller import TopicInfo

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
-from rayqueue.client.admin.group_descriptions import GroupDescription, GroupMember, GroupSummary, OffsetReset
 from rayqueue.client.admin.group_offsets import describe_offsets, reset_targets
 from rayqueue.client.arguments import PartitionLike, PartitionMap, check_text, topic_partitions
 from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.descriptions import GroupDescription, GroupMember, GroupSummary, OffsetReset
 from rayqueue.client.groups.calls import CoordinatorCalls
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC

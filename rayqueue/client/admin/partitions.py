@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from rayqueue.client.admin.descriptions import PartitionReassignment
 from rayqueue.client.arguments import PartitionLike, partition_key, topic_partitions
+from rayqueue.client.descriptions import PartitionReassignment
 from rayqueue.errors import (
     ConfigError,
     InvalidReplicaAssignment,

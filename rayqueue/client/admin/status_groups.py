@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rayqueue.admin import AdminClient
-from rayqueue.client.admin.cluster_status import ClusterStatus, GroupStatus
+from rayqueue.cluster_status import ClusterStatus, GroupStatus
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import GroupNotFound, RayQueueError
 

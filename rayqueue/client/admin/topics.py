@@ -11,7 +11,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.admin.descriptions import (
+from rayqueue.client.arguments import as_int64
+from rayqueue.client.descriptions import (
     BrokerDescription,
     ClusterDescription,
     ConfigEntry,
@@ -19,9 +20,8 @@ from rayqueue.client.admin.descriptions import (
     PartitionDescription,
     TopicDescription,
 )
-from rayqueue.client.arguments import as_int64
-from rayqueue.config.settings import checked_text, to_text
-from rayqueue.config.topic import TOPIC_SETTINGS, TopicConfig, topic_setting_name
+from rayqueue.config.settings import to_text
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError, InvalidPartitions, InvalidReplicationFactor, InvalidTopic, SchemaMismatch
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -125,12 +125,12 @@ def config_texts(config: Mapping[str, Any]) -> dict[str, str]:
         raise ConfigError(f"config must be a dict of topic settings, not {type(config).__name__}.")
     texts: dict[str, str] = {}
     for key, value in config.items():
-        name = topic_setting_name(str(key))
+        name = TopicConfig.lookup(key).name
         if value is None:
             raise ConfigError(f"{name} cannot be None. Omit it to use the default.")
         if name in texts:
             raise ConfigError(f"The setting {name} is given twice.")
-        texts[name] = checked_text(TOPIC_SETTINGS, name, value, "topic")
+        texts[name] = TopicConfig.to_texts({name: value})[name]
     return texts
 
 
@@ -142,7 +142,7 @@ def config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str
     """
     if not isinstance(config, Mapping) or not config:
         raise ConfigError("config must be a dict of topic settings. A value of None restores the default.")
-    removed = {topic_setting_name(str(key)) for key, value in config.items() if value is None}
+    removed = {TopicConfig.lookup(key).name for key, value in config.items() if value is None}
     changed = config_texts({key: value for key, value in config.items() if value is not None})
     both = removed.intersection(changed)
     if both:
@@ -176,7 +176,7 @@ def difference(topic: TopicInfo, wanted: NewTopic) -> str:
     if topic.key_column != spec.key_column:
         return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
     for name, value in spec.configs.items():
-        check = TOPIC_SETTINGS[name].check
+        check = TopicConfig.lookup(name).check
         if name not in topic.configs or check(topic.configs[name]) != check(value):
             return f"{name}={topic.configs.get(name)}, not {value}"
     return ""
@@ -190,7 +190,7 @@ def config_entries(topic: TopicInfo) -> dict[str, ConfigEntry]:
     """Every effective setting of a topic, by dotted name, sorted."""
     entries = {}
     for name in sorted(topic.configs):
-        setting = TOPIC_SETTINGS.get(name)
+        setting = TopicConfig.find(name)
         value = topic.configs[name]
         if name in topic.overrides:
             source = "topic"

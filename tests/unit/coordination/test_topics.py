@@ -147,7 +147,7 @@ def test_default_replication_factor_counts_fenced_brokers(cluster: Harness) -> N
         ({"partitioner": "modulo"}, "round_robin"),
         ({"segment.bytes": "1023"}, "1024"),
         ({"delete.retention.ms": "-1"}, "delete.retention.ms"),
-        ({"retention.ms": "1", "retention_ms": "2"}, "twice"),
+        ({"retention.ms": "1", "retention_ms": "2"}, "retention_ms"),
         ({"max.message.bytes": str(200 << 20)}, "socket.request.max.bytes"),
         ({"partition.by": "user"}, "typed topic"),
         ({"min.insync.replicas": "4"}, "min.insync.replicas"),

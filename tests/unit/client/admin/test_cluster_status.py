@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from rayqueue.client.admin import status_groups as cluster_groups
-from rayqueue.client.admin.cluster_status import (
+from rayqueue.client.descriptions import GroupSummary
+from rayqueue.cluster_status import (
     ClusterStatus,
     GroupStatus,
     PartitionStatus,
@@ -18,7 +19,6 @@ from rayqueue.client.admin.cluster_status import (
     partition_problems,
     process_problems,
 )
-from rayqueue.client.admin.group_descriptions import GroupSummary
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RequestTimeout
 

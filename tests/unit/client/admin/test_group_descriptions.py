@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rayqueue.client.admin.group_descriptions import (
+from rayqueue.client.descriptions import (
     GroupDescription,
     GroupMember,
     GroupOffset,

@@ -1,4 +1,4 @@
-"""What `rayqueue.status()` gives: plain values, printable, and a dict for `--json`."""
+"""The result of `rayqueue.status`, and its formatting as text and as JSON."""
 
 from __future__ import annotations
 
@@ -116,9 +116,9 @@ class PartitionStatus:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        judged = {"under_replicated": self.under_replicated, "under_min_isr": self.under_min_isr}
+        health = {"under_replicated": self.under_replicated, "under_min_isr": self.under_min_isr}
         reassignment = {"reassigning": self.reassigning, "reassignment_wait": self.reassignment_wait}
-        return {**dataclasses.asdict(self), **judged, **reassignment}
+        return {**dataclasses.asdict(self), **health, **reassignment}
 
 
 @dataclass(frozen=True)
@@ -211,35 +211,35 @@ class ClusterStatus:
     @property
     def under_replicated(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs that have an out-of-sync replica."""
-        return self._where(lambda p: p.under_replicated)
+        return self._select(lambda p: p.under_replicated)
 
     @property
     def under_min_isr(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs that have fewer than `min.insync.replicas` in-sync replicas."""
-        return self._where(lambda p: p.under_min_isr)
+        return self._select(lambda p: p.under_min_isr)
 
     @property
     def reassigning(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs that are being reassigned."""
-        return self._where(lambda p: p.reassigning)
+        return self._select(lambda p: p.reassigning)
 
     @property
     def offline(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs that can be neither read nor written."""
-        return self._where(lambda p: p.offline)
+        return self._select(lambda p: p.offline)
 
     @property
     def unclean(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs whose leader was chosen in an unclean election."""
-        return self._where(lambda p: p.unclean)
+        return self._select(lambda p: p.unclean)
 
     @property
     def suspect(self) -> list[tuple[str, int]]:
         """The `(topic, partition)` pairs that have a replica with corrupt or missing data."""
-        return self._where(lambda p: bool(p.suspect))
+        return self._select(lambda p: bool(p.suspect))
 
-    def _where(self, holds: Callable[[PartitionStatus], bool]) -> list[tuple[str, int]]:
-        return [(t.name, p.partition) for t in self.topics for p in t.partitions if holds(p)]
+    def _select(self, predicate: Callable[[PartitionStatus], bool]) -> list[tuple[str, int]]:
+        return [(t.name, p.partition) for t in self.topics for p in t.partitions if predicate(p)]
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
