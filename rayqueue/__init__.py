@@ -26,7 +26,7 @@ from rayqueue.errors import RayQueueError
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
-    from rayqueue import testing
+    from rayqueue import aio, testing
     from rayqueue.admin import AdminClient, NewTopic
     from rayqueue.cluster import connect, shutdown, start, status
     from rayqueue.consumer import Consumer, OffsetAndTimestamp
@@ -62,6 +62,7 @@ __all__ = [
     "TopicWrite",
     "Watermarks",
     "__version__",
+    "aio",
     "connect",
     "errors",
     "from_parquet",

@@ -1,70 +1,35 @@
-"""The `AdminClient` class."""
+"""The blocking admin client. `rayqueue.aio.AdminClient` is its asyncio counterpart."""
 
 from __future__ import annotations
 
-import contextlib
-import difflib
-import logging
-import weakref
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NoReturn
+import dataclasses
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.client.admin.groups import AdminGroups
-from rayqueue.client.admin.logs import ask_logs, delete_records, truncations
-from rayqueue.client.admin.partitions import Election, first_error, partition_of, reassign_request, reassignments
-from rayqueue.client.admin.topics import (
-    config_changes,
-    config_entries,
-    describe,
-    describe_cluster,
-    difference,
-    split_specs,
-    topic_spec,
-)
-from rayqueue.client.arguments import PartitionLike, PartitionMap, as_int64, topic_names
-from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.admin_core import AdminCore, admin_settings
+from rayqueue.client.arguments import PartitionLike, PartitionMap
 from rayqueue.client.descriptions import (
-    INTERNAL_PREFIX,
     BrokerDescription,
     ClusterDescription,
     ConfigEntry,
+    GroupDescription,
+    GroupSummary,
     NewTopic,
+    OffsetReset,
     PartitionDescription,
     PartitionReassignment,
     TopicDescription,
 )
-from rayqueue.client.leader_queries import Question, try_leaders
+from rayqueue.client.drivers import BlockingDriver
+from rayqueue.client.scheduler import Operation
+from rayqueue.cluster_status import ClusterStatus, GroupStatus
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.names import check_topic_name
-from rayqueue.config.settings import merge
-from rayqueue.errors import (
-    ConfigError,
-    InvalidPartitions,
-    RayQueueError,
-    TopicAlreadyExists,
-    UnknownTopicOrPartition,
-)
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.controller import (
-    ALTER_CONFIG,
-    CREATE_PARTITIONS,
-    CREATE_TOPICS,
-    DELETE_TOPICS,
-    ELECT_LEADERS,
-    METADATA,
-    REASSIGN_PARTITIONS,
-    AlterConfigRequest,
-    CreatePartitionsRequest,
-    CreateTopicsRequest,
-    DeleteTopicsRequest,
-    MetadataRequest,
-    MetadataResponse,
-    TopicInfo,
-    TopicsResponse,
-)
-from rayqueue.protocol.replica import LogDescription
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.types import TopicPartition
 
 __all__ = [
@@ -78,21 +43,22 @@ __all__ = [
     "TopicDescription",
 ]
 
-log = logging.getLogger(__name__)
+T = TypeVar("T")
+P = ParamSpec("P")
 
-# How long the coordinator may wait for the replica actors concerned, and we a little longer for its answer.
-CHANGE_TIMEOUT_MS = 30_000
-CHANGE_MARGIN_S = 5.0
-DESCRIBE_TIMEOUT_S = 3.0  # also when a leader is away; what is missing is then said
-# How long a broker may take to see a change in its own copy of the metadata before we stop waiting for it.
-SETTLE_TIMEOUT_S = 2.0
+# Users request the status when something is wrong, so it does not wait long for servers that do not respond.
+STATUS_TIMEOUT_MS = 3_000
+STATUS_MAX_GROUPS = 100
 
 
-class AdminClient(AdminGroups):
+class AdminClient:
     """Manages topics, partitions, consumer groups and leaders.
 
-    All methods block until the change has taken effect. The client is thread-safe. Use it in a `with` block or call
-    `close`.
+    All methods block until the change has taken effect. If the cluster is unreachable, they raise a retriable error
+    after `request.timeout.ms`. Use the client in a `with` block or call `close`.
+
+    The client is thread-safe, and it keeps working in a forked child. It is pickled as its settings, so you can pass it
+    to a Ray task.
 
     Args:
         config: A dict of settings by their dotted names, or just the bootstrap servers as a string or a list.
@@ -103,14 +69,29 @@ class AdminClient(AdminGroups):
     """
 
     def __init__(self, config: Mapping[str, Any] | str | Sequence[str] | None = None, /, **settings: Any) -> None:
-        given = {"bootstrap.servers": config} if isinstance(config, (str, list, tuple)) else config
-        self._config = AdminConfig.parse(merge(given, settings))  # type: ignore[arg-type]  # merge checks it
-        self._client = ClusterClient(self._config)
-        self._index = -1  # newest metadata index one of our changes has reached; later reads wait for it
-        self._closing = weakref.finalize(self, self._client.close)
+        self._settings = admin_settings(config, settings)
+        self._config = AdminConfig.parse(self._settings)
+        self._closed = False
+        self._session = self._open()
+
+    def _open(self) -> tuple[BlockingDriver, AdminCore]:
+        driver = BlockingDriver(self._config, "rayqueue-admin")
+        driver.manage(self)
+        return driver, AdminCore(driver.metadata)
+
+    def _run(self, method: Callable[Concatenate[AdminCore, P], Operation[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        if self._closed:
+            raise ClientClosed("The client is closed. Create a new one.")
+        if self._session[0].forked:
+            self._session = self._open()
+        driver, core = self._session
+        return driver.run(method(core, *args, **kwargs))
 
     def __repr__(self) -> str:
         return f"AdminClient({self._config.bootstrap_servers!r})"
+
+    def __reduce__(self) -> tuple[type[AdminClient], tuple[dict[str, Any]]]:
+        return type(self), (self._settings,)
 
     def __enter__(self) -> AdminClient:
         return self
@@ -118,14 +99,12 @@ class AdminClient(AdminGroups):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("An AdminClient cannot be pickled. Create it in the process that uses it.")
-
     def close(self) -> None:
-        """Closes the connections. Further calls have no effect."""
-        self._closing()
+        """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
+        self._closed = True
+        self._session[0].close()
 
-    # --- topics ----------------------------------------------------------------------------------------------------
+    # Topics
 
     def create_topic(
         self,
@@ -160,17 +139,9 @@ class AdminClient(AdminGroups):
             ConfigError: A setting is unknown or invalid.
             RequestTimeout: A leader was not ready within 30 seconds. The topic may have been created.
         """
-        topic = NewTopic(name, partitions, replication_factor, config, schema, key_column)
-        try:
-            self.create_topics([topic])
-        except TopicAlreadyExists:
-            if not exist_ok:
-                raise
-            differs = difference(self._client.topic(name, refresh=True), topic)
-            if differs:
-                raise TopicAlreadyExists(
-                    f"Topic {name!r} already exists with a different definition: {differs}."
-                ) from None
+        self._run(
+            AdminCore.create_topic, NewTopic(name, partitions, replication_factor, config, schema, key_column), exist_ok
+        )
 
     def create_topics(self, topics: Sequence[NewTopic]) -> None:
         """Creates several topics. The operation is not atomic.
@@ -179,13 +150,7 @@ class AdminClient(AdminGroups):
             RayQueueError: A topic could not be created, for one of the reasons listed under `create_topic`. The message
                 lists the topics that were created.
         """
-        if isinstance(topics, NewTopic) or not isinstance(topics, Iterable):
-            raise ConfigError(f"create_topics takes a list of NewTopic objects, not {topics!r}.")
-        specs = [topic_spec(topic) for topic in topics]
-        doubled = sorted({spec.name for spec in specs if [other.name for other in specs].count(spec.name) > 1})
-        if doubled:
-            raise TopicAlreadyExists(f"Topic {doubled[0]!r} is listed twice. Remove one of the entries.")
-        self._change(CREATE_TOPICS, *(CreateTopicsRequest(group, CHANGE_TIMEOUT_MS) for group in split_specs(specs)))
+        self._run(AdminCore.create_topics, _evaluated(topics))
 
     def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records.
@@ -194,13 +159,7 @@ class AdminClient(AdminGroups):
             UnknownTopicOrPartition: The topic does not exist.
             RequestTimeout: The topic was deleted, but a running broker has not removed its replicas in time.
         """
-        names = [topic.name for topic in self._metadata().topics]
-        if name not in names:
-            near = difflib.get_close_matches(str(name), names, n=1)
-            hint = f"Did you mean {near[0]!r}?" if near else "Run `rayqueue topic list` to see all topics."
-            raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
-        with contextlib.suppress(UnknownTopicOrPartition):  # a first try has deleted it, and its answer was lost
-            self._change(DELETE_TOPICS, DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
+        self._run(AdminCore.delete_topic, name)
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).
@@ -215,18 +174,11 @@ class AdminClient(AdminGroups):
             UnknownTopicOrPartition: The topic does not exist.
             InvalidPartitions: The new total is not greater than the current number.
         """
-        present = len(self._topic(name).partitions)
-        total = as_int64(partitions)
-        if total is None or total <= present:
-            raise InvalidPartitions(
-                f"Topic {name!r} has {present} partitions. The new total must be greater than that, not {partitions!r}."
-            )
-        self._change(CREATE_PARTITIONS, CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
+        self._run(AdminCore.create_partitions, name, partitions)
 
     def list_topics(self, internal: bool = False) -> list[str]:
         """Returns the sorted names of all topics. `internal=True` includes topics such as `__consumer_offsets`."""
-        names = (topic.name for topic in self._metadata().topics)
-        return sorted(name for name in names if internal or not name.startswith(INTERNAL_PREFIX))
+        return self._run(AdminCore.list_topics, internal)
 
     def describe_topic(self, name: str) -> TopicDescription:
         """Returns a topic's schema, settings and partitions, with their leaders, replicas, offsets and sizes.
@@ -248,28 +200,7 @@ class AdminClient(AdminGroups):
         Raises:
             UnknownTopicOrPartition: One of the topics does not exist.
         """
-        wanted = None if names is None else topic_names(names)
-        topics = {topic.name: topic for topic in self._metadata().topics}
-        wanted = self.list_topics(internal) if wanted is None else wanted
-        found = [topics[name] if name in topics else self._topic(name) for name in wanted]
-        logs, problems = self._logs(found)
-        return [describe(topic, logs[topic.name], problems[topic.name]) for topic in found]
-
-    def _logs(self, topics: list[TopicInfo]) -> tuple[dict[str, dict[int, LogDescription]], dict[str, dict[int, str]]]:
-        """What the leaders say of their logs, and why some do not; by topic and partition."""
-        questions = [Question(topic.name, part.partition) for topic in topics for part in topic.partitions]
-        timeout_s = min(DESCRIBE_TIMEOUT_S, self._client.request_timeout_s)
-        answers = try_leaders(self._client, questions, ask_logs, timeout_s)
-        logs: dict[str, dict[int, LogDescription]] = {topic.name: {} for topic in topics}
-        problems: dict[str, dict[int, str]] = {topic.name: {} for topic in topics}
-        for question, answer in zip(questions, answers, strict=True):
-            if isinstance(answer, RayQueueError):
-                problems[question.topic][question.partition] = str(answer)
-            elif answer.description is not None:
-                logs[question.topic][question.partition] = answer.description
-        return logs, problems
-
-    # --- settings --------------------------------------------------------------------------------------------------
+        return self._run(AdminCore.describe_topics, _evaluated(names), internal)
 
     def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
         """Returns every setting of a topic by its dotted name, with its effective value and the source of that value.
@@ -277,7 +208,7 @@ class AdminClient(AdminGroups):
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
         """
-        return config_entries(self._topic(name))
+        return self._run(AdminCore.describe_topic_config, name)
 
     def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a topic and waits until all online replicas have applied them (KIP-339).
@@ -291,10 +222,7 @@ class AdminClient(AdminGroups):
             ConfigError: A setting is unknown, is invalid, or contradicts another setting.
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
-        changes = config_changes(config, self._topic(name))
-        self._change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
-
-    # --- records ---------------------------------------------------------------------------------------------------
+        self._run(AdminCore.alter_topic_config, name, config)
 
     def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offset in each partition (KIP-107).
@@ -310,16 +238,13 @@ class AdminClient(AdminGroups):
             UnknownTopicOrPartition: A topic or partition does not exist.
             OffsetOutOfRange: An offset is beyond the end of its partition. The other partitions may have been changed.
         """
-        wanted = truncations(offsets)
-        for tp in wanted:
-            partition_of(self._topic(tp.topic), tp.partition)
-        return delete_records(self._client, wanted)
+        return self._run(AdminCore.delete_records, _evaluated(offsets))
 
-    # --- the cluster -----------------------------------------------------------------------------------------------
+    # Brokers and leaders
 
     def describe_cluster(self) -> ClusterDescription:
         """Returns the brokers, the active coordinator, and the partitions that are offline or under-replicated."""
-        return describe_cluster(self._metadata())
+        return self._run(AdminCore.describe_cluster)
 
     def elect_leaders(self, partitions: Iterable[PartitionLike] | None = None, unclean: bool = False) -> int:
         """Makes the preferred replica of each partition its leader, if that replica is in sync (KIP-460).
@@ -340,10 +265,7 @@ class AdminClient(AdminGroups):
             NotEnoughReplicas: A named partition has no suitable replica. The leaders of other partitions may have
                 changed.
         """
-        election = Election.of(partitions, unclean, self._topic)
-        response = self._ask(ELECT_LEADERS, election.request)
-        election.check(response)
-        return int(response.moved)
+        return self._run(AdminCore.elect_leaders, _evaluated(partitions), unclean)
 
     def reassign_partitions(self, assignment: PartitionMap[Sequence[int] | None], throttle: int | None = None) -> None:
         """Starts moving partitions to other brokers, and returns without waiting for the move (KIP-455).
@@ -366,54 +288,105 @@ class AdminClient(AdminGroups):
             ConfigError: There would be fewer replicas than the topic's `min.insync.replicas`.
             NotEnoughReplicas: None of the remaining replicas is in sync. Other partitions may have been reassigned.
         """
-        request = reassign_request(assignment, throttle, self._topic)
-        response = self._ask(REASSIGN_PARTITIONS, request)
-        failed = [result for result in response.results if result.error]
-        if failed:
-            raise first_error(failed, [r.name for r in response.results if not r.error], "reassigned")
+        self._run(AdminCore.reassign_partitions, assignment, throttle)
 
     def list_partition_reassignments(self) -> dict[TopicPartition, PartitionReassignment]:
         """Returns the reassignments that are in progress."""
-        return reassignments(self._metadata())
+        return self._run(AdminCore.list_partition_reassignments)
 
-    # --- how it asks -----------------------------------------------------------------------------------------------
+    # Consumer groups
 
-    def _metadata(self) -> MetadataResponse:
-        return self._client.refresh(None, self._index)
-
-    def _topic(self, name: str) -> TopicInfo:
-        """The topic, asked anew, so that what we changed is seen."""
-        check_topic_name(name)
-        self._client.refresh([name], self._index)
-        return self._client.topic(name)
-
-    def _change(self, api: Api[Any, TopicsResponse], *requests: Any) -> None:
-        """Asks the coordinator for a change of topics, and waits until the brokers know of it.
+    def list_groups(self) -> list[GroupSummary]:
+        """Returns all consumer groups, sorted by name.
 
         Raises:
-            RayQueueError: the first topic's error.
+            GroupCoordinatorNotAvailable: A group coordinator is unavailable, so the list would be incomplete.
         """
-        results = [result for request in requests for result in self._ask(api, request).results]
-        failed = [result for result in results if result.error]
-        if failed:
-            raise first_error(failed, [r.name for r in results if not r.error], "created")
+        return self._run(AdminCore.list_groups)
 
-    def _ask(self, api: Api[Any, Any], request: Any) -> Any:
-        """Asks the coordinator, and waits until the brokers know of what it did."""
-        timeout_s = CHANGE_TIMEOUT_MS / 1000 + CHANGE_MARGIN_S
-        response = self._client.call_coordinator(api, request, timeout_s=timeout_s)
-        self._index = max(self._index, response.index)
-        self._settle()
-        return response
+    def describe_group(self, group: str) -> GroupDescription:
+        """Returns a group's members, their assignments, the committed offsets and the lag.
 
-    def _settle(self) -> None:
-        """Waits until every living broker's metadata has our change, so that no client asks one that lags behind."""
-        for broker in self._client.refresh([], self._index).brokers:
-            if not broker.alive:
-                continue
-            try:
-                channel = self._client.channel(broker.host, broker.port)
-                channel.call(METADATA, MetadataRequest([], self._index), SETTLE_TIMEOUT_S)
-            except RayQueueError as error:
-                # It is dying or stopped; it learns of the change when it is back, as after any outage.
-                log.info("broker %d has not confirmed metadata index %d: %s", broker.broker_id, self._index, error)
+        Raises:
+            GroupNotFound: The group does not exist.
+        """
+        return self._run(AdminCore.describe_group, group)
+
+    def reset_group_offsets(
+        self,
+        group: str,
+        to: str | datetime | int | PartitionMap[int] = "earliest",
+        dry_run: bool = False,
+        topics: Iterable[str] | None = None,
+    ) -> list[OffsetReset]:
+        """Sets the committed offsets of a group that has no members (KIP-122).
+
+        Args:
+            group: The group id. The group is created if `topics` or explicit offsets are given.
+            to: `"earliest"`, `"latest"`, a time, or a dict from partition to offset. A time is a `datetime` or
+                milliseconds since the epoch. It selects the first record at or after that time, or the end of the
+                partition.
+            dry_run: Whether to only return the changes without applying them.
+            topics: Resets all partitions of these topics. The default is the partitions that have committed offsets.
+
+        Returns:
+            The old and new offsets, sorted by topic and partition.
+
+        Raises:
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: The group has members.
+            OffsetOutOfRange: An offset is outside its partition.
+            UnknownTopicOrPartition: A topic or partition does not exist.
+        """
+        return self._run(AdminCore.reset_group_offsets, group, to, dry_run, _evaluated(topics))
+
+    def delete_group(self, group: str) -> None:
+        """Deletes a group and its committed offsets.
+
+        Raises:
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: The group has members.
+        """
+        self._run(AdminCore.delete_group, group)
+
+    def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
+        """Deletes a group's committed offsets for the given partitions (KIP-496).
+
+        Raises:
+            GroupNotFound: The group does not exist.
+            GroupNotEmpty: A member is subscribed to one of the topics.
+            UnknownTopicOrPartition: A topic does not exist.
+        """
+        self._run(AdminCore.delete_group_offsets, group, _evaluated(partitions))
+
+
+def _evaluated(argument: Any) -> Any:
+    """Runs a generator on the caller's thread. It may use this client, which is not possible on the I/O thread."""
+    return list(argument) if isinstance(argument, Iterator) else argument
+
+
+def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:
+    """Adds the consumer groups to a status, or a problem if they cannot be listed.
+
+    Args:
+        status: The status without groups.
+        settings: The connection settings for an admin client.
+    """
+    if all(topic.name != GROUPS_TOPIC for topic in status.topics):
+        return status
+    groups = []
+    try:
+        with AdminClient(settings, request_timeout_ms=STATUS_TIMEOUT_MS) as admin:
+            summaries = admin.list_groups()
+            # An unavailable leader delays the description of every group that reads from it.
+            deadline = time.monotonic() + STATUS_TIMEOUT_MS / 1000
+            for summary in summaries[:STATUS_MAX_GROUPS]:
+                try:
+                    lag = admin.describe_group(summary.group).lag if time.monotonic() <= deadline else None
+                except GroupNotFound:
+                    continue  # The group was deleted after it was listed.
+                groups.append(GroupStatus(summary.group, summary.state, summary.members, lag))
+    except RayQueueError as error:
+        problems = [*status.problems, f"Failed to list the consumer groups: {error}"]
+        return dataclasses.replace(status, groups=groups, problems=problems)
+    return dataclasses.replace(status, groups=groups, more_groups=max(0, len(summaries) - STATUS_MAX_GROUPS))

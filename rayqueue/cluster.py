@@ -13,9 +13,8 @@ from typing import Any
 from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.options import ClusterOverview
-from rayqueue.admin import AdminClient
+from rayqueue.admin import AdminClient, with_groups
 from rayqueue.client import discovery
-from rayqueue.client.admin.status_groups import with_groups
 from rayqueue.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.topics import check_cluster_config

@@ -162,7 +162,7 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
         cluster = admin.describe_cluster()
         topics = admin.describe_topics(internal=True)
 
-    from rayqueue.client.admin.status_groups import with_groups
+    from rayqueue.admin import with_groups
     from rayqueue.cluster_status import ClusterStatus, ProcessStatus, partition_problems
 
     def process(role: str, broker_id: int, alive: bool, endpoint: str, node_id: str) -> ProcessStatus:
@@ -192,7 +192,7 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
         problems=problems,
     )
     result.problems.extend(partition_problems(result))
-    return with_groups(result, {"bootstrap.servers": connection.bootstrap_servers, "token": connection.token})
+    return with_groups(result, connection.settings())
 
 
 def _topic_status(topic: TopicDescription) -> TopicStatus:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from rayqueue.cli.formatting import Formatter
-    from rayqueue.client.cluster_client import ClusterClient
     from rayqueue.consumer import Consumer
+    from rayqueue.data.connection import MetadataClient
 
 MAX_BATCH_RECORDS = 10_000
 
@@ -143,9 +143,9 @@ def consume(
     settings = connection.settings()
 
     from rayqueue.cli.formatting import compile_format, format_json
-    from rayqueue.client.cluster_client import ClusterClient
     from rayqueue.config.clients import AdminConfig
     from rayqueue.consumer import Consumer
+    from rayqueue.data.connection import MetadataClient
 
     consumer_settings = {
         **settings,
@@ -163,7 +163,7 @@ def consume(
         available = None if group is not None else _seek(consumer, partitions, position)
 
         # The file is opened only now, so that a mistyped topic does not create or truncate it.
-        client = stack.enter_context(closing(ClusterClient(AdminConfig.parse(settings))))
+        client = stack.enter_context(closing(MetadataClient(AdminConfig.parse(settings))))
         writer: LineWriter | ParquetWriter
         if output_format == "parquet":
             writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
@@ -231,12 +231,12 @@ def _fsync(path: Path) -> None:
         os.close(descriptor)
 
 
-def _table_schema(client: ClusterClient, topic: str) -> pa.Schema:
+def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
     import pyarrow as pa
 
-    from rayqueue.client.admin.topics import user_schema
     from rayqueue.client.consumer.layout import DEFAULT_TABLE_SCHEMA
+    from rayqueue.client.descriptions import user_schema
 
     columns = None if topic.startswith("^") else user_schema(client.topic(topic))
     if columns is None:

@@ -9,6 +9,7 @@ import os
 import platform
 import resource
 import shutil
+import ssl
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
@@ -106,7 +107,7 @@ def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check
     cluster_running = False
     if ray_available:
         for check in _check_cluster(connection):
-            cluster_running |= check.name == "token"  # Even a rejected token shows that the cluster is running.
+            cluster_running |= check.name in ("token", "TLS")  # Even a failed check shows that the cluster is running.
             yield check
 
     yield Check("Python", OK, f"{platform.python_version()} on {platform.system()} {platform.machine()}")
@@ -185,6 +186,8 @@ def _check_cluster(connection: Connection) -> Iterator[Check]:
 def _connection_failure(error: RayQueueError, connection: Connection) -> Check:
     if isinstance(error, ConfigError):
         return Check("settings", FAIL, str(error), "Correct the option or the environment variable.")
+    if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+        return Check("TLS", FAIL, str(error), "Set --ssl-ca-location to the CA file of the cluster.")
     if isinstance(error, AuthenticationError):
         found = "the cluster rejected the token" if connection.token else "the cluster requires a token"
         return Check("token", FAIL, found, "Set --token or RAYQUEUE_TOKEN to the token that 'rayqueue start' prints.")

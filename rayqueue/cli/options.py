@@ -36,6 +36,8 @@ class Connection:
     bootstrap_servers: str
     cluster: str
     token: str | None
+    security_protocol: str
+    ssl_ca_location: str | None
 
     @property
     def through_ray(self) -> bool:
@@ -53,7 +55,13 @@ class Connection:
             output.reserve_stdout()
         else:
             _fail_if_refused(parse_addresses(self.bootstrap_servers))
-        return {"bootstrap.servers": self.bootstrap_servers, "cluster": self.cluster, "token": self.token}
+        return {
+            "bootstrap.servers": self.bootstrap_servers,
+            "cluster": self.cluster,
+            "token": self.token,
+            "security.protocol": self.security_protocol,
+            "ssl.ca.location": self.ssl_ca_location,
+        }
 
     def admin(self) -> AdminClient:
         """Create an admin client."""
@@ -94,7 +102,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 
 def connection_options(command: F) -> F:
-    """Add --bootstrap-servers, --token and --name. The command receives them as one `connection` argument."""
+    """Add the options that locate a cluster. The command receives them as one `connection` argument."""
 
     @click.option(
         "-b",
@@ -112,10 +120,34 @@ def connection_options(command: F) -> F:
         help="Access token of the cluster, if it requires one. Default: $RAYQUEUE_TOKEN, or else the token is found "
         "through Ray.",
     )
+    @click.option(
+        "--security-protocol",
+        envvar="RAYQUEUE_SECURITY_PROTOCOL",
+        type=click.Choice(["plaintext", "ssl"], case_sensitive=False),
+        help="Use ssl if the brokers in --bootstrap-servers use TLS. Default: $RAYQUEUE_SECURITY_PROTOCOL, or else ssl "
+        "if a CA file is given.",
+    )
+    @click.option(
+        "--ssl-ca-location",
+        envvar="RAYQUEUE_SSL_CA_LOCATION",
+        metavar="FILE",
+        help="PEM file with the CA certificates that verify the brokers. Default: $RAYQUEUE_SSL_CA_LOCATION, or else "
+        "the file is found through Ray, or the system's certificates apply.",
+    )
     @name_option
     @functools.wraps(command)
-    def wrapper(*args: Any, bootstrap_servers: str, token: str | None, cluster: str, **kwargs: Any) -> Any:
-        return command(*args, connection=Connection(bootstrap_servers, cluster, token), **kwargs)
+    def wrapper(
+        *args: Any,
+        bootstrap_servers: str,
+        token: str | None,
+        security_protocol: str | None,
+        ssl_ca_location: str | None,
+        cluster: str,
+        **kwargs: Any,
+    ) -> Any:
+        protocol = security_protocol or ("ssl" if ssl_ca_location else "plaintext")
+        connection = Connection(bootstrap_servers, cluster, token, protocol, ssl_ca_location)
+        return command(*args, connection=connection, **kwargs)
 
     return wrapper  # type: ignore[return-value]
 

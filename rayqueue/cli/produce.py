@@ -139,15 +139,16 @@ def produce(
         raise click.UsageError("--key-separator cannot be used with --input-format json.")
     settings = connection.settings()
 
-    from rayqueue.client.admin.topics import user_schema
-    from rayqueue.client.cluster_client import ClusterClient
+    from rayqueue.client.descriptions import user_schema
+    from rayqueue.client.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
+    from rayqueue.data.connection import MetadataClient
     from rayqueue.producer import Producer
 
-    with closing(ClusterClient(AdminConfig.parse(settings))) as client:
+    with closing(MetadataClient(AdminConfig.parse(settings))) as client:
         metadata = client.topic(topic, auto_create=True)
-        if partition is not None:
-            client.partition(topic, partition)  # Fail before reading any input if the partition does not exist.
+    if partition is not None and not 0 <= partition < len(metadata.partitions):
+        raise unknown_partition(metadata, partition)  # Fail before reading any input.
     schema = user_schema(metadata)
     if schema is not None and (key is not None or key_separator or headers):
         raise click.UsageError(

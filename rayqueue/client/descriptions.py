@@ -1,16 +1,32 @@
-"""The arguments and results of the admin client's methods."""
+"""The arguments and results of the admin client's methods, and their construction from responses."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.config.settings import to_text
+from rayqueue.config.topic import TopicConfig
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.protocol.groups import (
+    NO_OFFSET,
+    AssignedTopic,
+    DescribeGroupResponse,
+    MemberDescription,
+    assigned_partitions,
+)
+from rayqueue.protocol.replica import LogDescription
+from rayqueue.protocol.schemas import deserialize_schema
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
+
+# Maps each topic and partition to the leader's description of its log, or to the reason why there is none.
+Logs = Mapping[tuple[str, int], LogDescription | str]
 
 
 @dataclass(frozen=True)
@@ -455,3 +471,140 @@ def _offset_line(offset: GroupOffset) -> str:
     if offset.error:
         return f"{offset.topic}-{offset.partition}: committed {offset.committed}; {offset.error}"
     return f"{offset.topic}-{offset.partition}: committed {offset.committed} of {offset.end}, lag {offset.lag}"
+
+
+# Construction from responses
+
+
+def user_schema(topic: TopicInfo) -> pa.Schema | None:
+    """Returns the columns of a typed topic without the log's `timestamp`, or `None` for an untyped topic."""
+    if not topic.typed:
+        return None
+    return pa.schema([column for column in deserialize_schema(topic.schema) if column.name != "timestamp"])
+
+
+def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
+    """Combines a topic's metadata with the state of its logs."""
+    return TopicDescription(
+        name=topic.name,
+        topic_id=topic.topic_id.hex(),
+        partitions=[_describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
+        schema=user_schema(topic),
+        key_column=topic.key_column or None,
+        configs=dict(sorted(topic.configs.items())),
+        overrides=sorted(topic.overrides),
+    )
+
+
+def _describe_partition(info: PartitionInfo, log: LogDescription | str) -> PartitionDescription:
+    description = PartitionDescription(
+        partition=info.partition,
+        leader=info.leader,
+        leader_epoch=info.leader_epoch,
+        replicas=list(info.replicas),
+        isr=list(info.isr),
+        endpoint=format_address(info.host, info.port) if info.port else "",
+        adding=list(info.adding),
+        removing=list(info.removing),
+        elr=list(info.elr),
+        unclean_epoch=info.unclean_epoch,
+        suspect=list(info.suspect),
+    )
+    if isinstance(log, str):
+        return replace(description, error=log)
+    return replace(
+        description,
+        start_offset=log.log_start,
+        end_offset=log.high_watermark,
+        size=log.size,
+        segments=log.segments,
+        path=log.path,
+    )
+
+
+def describe_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a topic, sorted by dotted name."""
+    entries = {}
+    for name, value in sorted(topic.configs.items()):
+        setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
+        if name in topic.overrides:
+            source = "topic"
+        # The default of `min.insync.replicas` depends on the replication factor.
+        elif setting is None or value == to_text(setting.default) or name == "min.insync.replicas":
+            source = "default"
+        else:
+            source = "cluster"
+        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc if setting else "")
+    return entries
+
+
+def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
+    """Summarizes the metadata of all topics."""
+    partitions = [(topic.name, info) for topic in metadata.topics for info in topic.partitions]
+    brokers = [
+        BrokerDescription(
+            broker_id=broker.broker_id,
+            host=broker.host,
+            port=broker.port,
+            node_id=broker.node_id,
+            alive=broker.alive,
+            leads=sum(info.leader == broker.broker_id for _, info in partitions),
+            replicas=sum(broker.broker_id in info.replicas for _, info in partitions),
+        )
+        for broker in sorted(metadata.brokers, key=lambda b: b.broker_id)
+    ]
+    host, port = metadata.coordinator_host, metadata.coordinator_port
+    return ClusterDescription(
+        cluster_id=metadata.cluster_id,
+        brokers=brokers,
+        coordinator=format_address(host, port) if port else "",
+        coordinator_epoch=metadata.coordinator_epoch,
+        metadata_index=metadata.index,
+        topics=len(metadata.topics),
+        partitions=len(partitions),
+        without_leader=sorted(f"{name}-{info.partition}" for name, info in partitions if not info.leader_online),
+        under_replicated=sorted(f"{name}-{i.partition}" for name, i in partitions if i.under_replicated),
+    )
+
+
+def describe_group(group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs) -> GroupDescription:
+    """Combines a coordinator's description of a group with the state of all partitions of `topics`."""
+    committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset != NO_OFFSET}
+    owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
+    offsets = []
+    for topic in sorted(topics, key=lambda topic: topic.name):
+        for info in topic.partitions:
+            key = topic.name, info.partition
+            commit, log = committed.get((topic.topic_id, info.partition)), logs[key]
+            offset = GroupOffset(*key, None, None, None, owners.get(key, ""))
+            if commit is not None:
+                offset = replace(
+                    offset, committed=commit.offset, metadata=commit.metadata, committed_ms=commit.commit_ms
+                )
+            if isinstance(log, str):
+                offsets.append(replace(offset, error=log))
+            else:
+                offsets.append(replace(offset, start=log.log_start, end=log.high_watermark))
+    members = [_describe_member(member) for member in group.members]
+    return GroupDescription(
+        group.group_id, group.state, group.group_epoch, group.assignor, group.coordinator, members, offsets
+    )
+
+
+def _describe_member(member: MemberDescription) -> GroupMember:
+    def partitions(topics: list[AssignedTopic]) -> list[TopicPartition]:
+        return [TopicPartition(*key) for key in sorted(assigned_partitions(topics))]
+
+    return GroupMember(
+        member_id=member.member_id,
+        instance_id=member.instance_id,
+        client_id=member.client_id,
+        host=member.host,
+        epoch=member.member_epoch,
+        topics=member.topics,
+        assignment=partitions(member.assigned),
+        revoking=partitions(member.revoking),
+        target=partitions(member.target),
+        heard_s=member.since_heartbeat_ms / 1000,
+        behind_s=member.revoking_ms / 1000,
+    )

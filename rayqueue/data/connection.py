@@ -1,35 +1,91 @@
-"""Where the cluster is, in settings that any process can use: what the driver finds out once, tasks are told."""
+"""Metadata and offset lookups for the data connectors and the command line, and the settings for their tasks."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from typing import Any, TypeVar
 
-from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.drivers import BlockingDriver
+from rayqueue.client.metadata import PartitionQuery
+from rayqueue.client.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.net.addresses import format_addresses
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.controller import Endpoint, TopicInfo
 
-Connection = dict[str, Any]  # settings that every client takes
+T = TypeVar("T")
+
+# Settings that every kind of client accepts, by attribute name.
+Connection = dict[str, Any]
+
+
+class MetadataClient:
+    """Runs lookups on the network client and waits for them. Each one is limited by `request.timeout.ms`.
+
+    Attributes:
+        metadata: The metadata cache, whose operations can be passed to `run`.
+    """
+
+    def __init__(self, config: AdminConfig) -> None:
+        self._driver = BlockingDriver(config, "rayqueue-metadata")
+        self.metadata = self._driver.metadata
+
+    def close(self) -> None:
+        """Closes the connections."""
+        self._driver.close()
+
+    def run(self, operation: Operation[T]) -> T:
+        """Runs an operation of `metadata` and returns its result."""
+        return self._driver.run(self.metadata.with_default_timeout(operation))
+
+    def topic(self, name: str, *, refresh: bool = False, auto_create: bool = False) -> TopicInfo:
+        """Returns a topic's metadata. See `ClusterMetadata.topic`."""
+        return self.run(self.metadata.topic(name, refresh=refresh, auto_create=auto_create))
+
+    def list_offsets(self, topic: str, timestamps: Mapping[int, int]) -> dict[int, int]:
+        """Returns the offset for a timestamp in each partition, or -1 if no record is that recent."""
+        results = self.run(self.metadata.list_offsets([PartitionQuery(topic, *item) for item in timestamps.items()]))
+        return {partition: result.offset for partition, result in zip(timestamps, results, strict=True)}
+
+    def query_leaders(
+        self, api: Api[Any, Any], queries: Sequence[PartitionQuery], build: Callable[[list[PartitionQuery]], Any]
+    ) -> list[Any]:
+        """Sends queries to the leaders of their partitions, and returns the results in the same order.
+
+        Args:
+            api: An RPC whose response has one entry in `results` for each query.
+            queries: The queries.
+            build: Returns the request for the queries of one leader.
+        """
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> Sequence[Any]:
+            return (await self.metadata.network.call(leader, api, build(batch))).results
+
+        return self.run(self.metadata.query_leaders(queries, send))
 
 
 @contextmanager
-def connected(settings: Mapping[str, Any]) -> Iterator[tuple[ClusterClient, Connection]]:
-    """A client for metadata, and the settings with which clients elsewhere reach the same cluster.
+def connected(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Connection]]:
+    """Yields a client for lookups, and the settings with which a client in any process reaches the same cluster.
+
+    The settings contain the result of the discovery through Ray, so that tasks do not repeat it.
 
     Args:
-        settings: `cluster`, `bootstrap_servers`, `token`, ... of the caller; "auto" is looked up here, through Ray.
+        settings: The caller's connection settings. A value of `None` means the default.
 
     Raises:
-        ConfigError: a setting is unknown or malformed. ClusterNotRunning: there is no such cluster.
+        ConfigError: A setting is unknown or invalid.
+        ClusterNotRunning: Ray has no cluster with the configured name.
     """
-    given = {name: value for name, value in settings.items() if value is not None}
-    client = ClusterClient(AdminConfig.parse(given))
-    try:
-        servers = format_addresses(client.bootstrap())
-        found = {**{name: value for name, value in given.items() if name != "cluster"}, "bootstrap_servers": servers}
-        if client.token is not None:
-            found["token"] = client.token
-        yield client, found
-    finally:
-        client.close()
+    connection = AdminConfig.normalize({name: value for name, value in settings.items() if value is not None})
+    with closing(MetadataClient(AdminConfig.parse(connection))) as client:
+        endpoints = client.run(client.metadata.bootstrap())
+        security = client.metadata.network.security
+        connection.pop("cluster", None)
+        connection["bootstrap_servers"] = format_addresses([(endpoint.host, endpoint.port) for endpoint in endpoints])
+        if security.token is not None:
+            connection["token"] = security.token
+        if security.tls:
+            connection |= {"security_protocol": "SSL", "ssl_ca_location": security.ca_location}
+        yield client, connection

@@ -12,7 +12,6 @@ import pyarrow as pa
 from ray.data import DataContext, Dataset, Datasink
 from ray.data.block import BlockAccessor
 
-from rayqueue.client.leader_queries import query_offsets
 from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connected
@@ -84,14 +83,12 @@ def write_topic(
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config)
         _check_schema(dataset.schema(fetch_if_missing=False), info, target)
-        write_id = client.call_broker(INIT_PRODUCER_ID, Empty()).producer_id
-        numbers = [one.partition for one in info.partitions]
-        ends = query_offsets(client, [(topic, number, LATEST_TIMESTAMP) for number in numbers])
+        write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
+        starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
         sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)
         log.info("Started write %d to topic %s", write_id, topic)
         try:
             dataset.write_datasink(sink, ray_remote_args=ray_remote_args, concurrency=concurrency)
-            starts = {number: end.offset for number, end in zip(numbers, ends, strict=True)}
             return TopicWrite(write_id, sink.records, find_written(client, info, producers_of(write_id), starts))
         except Exception as error:
             failed = WriteFailed(

@@ -14,12 +14,11 @@ from ray.data.datasource import Datasource, ReadTask
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.client.arguments import column_names
-from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.client.consumer.layout import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.blocks import even, rows_of
 from rayqueue.data.columns import dataset_schema, row_bytes
-from rayqueue.data.connection import Connection, connected
+from rayqueue.data.connection import Connection, MetadataClient, connected
 from rayqueue.data.measuring import measure
 from rayqueue.data.placement import ANYWHERE, place, replica_nodes
 from rayqueue.data.positions import Positions, resolve
@@ -86,7 +85,7 @@ def read_topic(
     common = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connected(common) as (client, connection):
         connection.update(options)
-        config = ConsumerConfig.parse(connection)
+        ConsumerConfig.parse(connection)
         info = client.topic(topic.topic if isinstance(topic, TopicRange) else topic, refresh=True)
         if isinstance(topic, TopicRange):
             if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
@@ -99,7 +98,7 @@ def read_topic(
             wanted = resolve(client, connection, info, start_offset, end_offset, group_id, on_missing)
         layout = TopicLayout(info)
         schema = dataset_schema(layout, names)
-        contents = measure(client, wanted, layout.log_schema, on_missing, config.request_timeout_ms / 1000)
+        contents = measure(client, wanted, layout.log_schema, on_missing)
         placed = {ANYWHERE: contents.measured}
         if not (for_ray.get("label_selector") or "scheduling_strategy" in (for_ray.get("ray_remote_args") or {})):
             placed = _placed(client, info, contents.measured)
@@ -110,9 +109,9 @@ def read_topic(
     return _union(sources, override_num_blocks, concurrency, for_ray)
 
 
-def _placed(client: ClusterClient, info: TopicInfo, measured: Sequence[Measured]) -> dict[str, list[Measured]]:
+def _placed(client: MetadataClient, info: TopicInfo, measured: Sequence[Measured]) -> dict[str, list[Measured]]:
     alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
-    found = place(measured, replica_nodes(info.partitions, client.refresh([]).brokers, alive), alive)
+    found = place(measured, replica_nodes(info.partitions, client.metadata.brokers, alive), alive)
     if len(found) == 1 and not PREFERENCES:  # Ray Data would have all that follows done on that node, too
         return {ANYWHERE: list(measured)}
     return found

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.leader_queries import Question, ask_leaders
+from rayqueue.client.metadata import PartitionQuery
+from rayqueue.data.connection import MetadataClient
 from rayqueue.data.reading import OnMissing, check_held
 from rayqueue.data.splitting import Measured
 from rayqueue.data.topic_range import TopicRange
-from rayqueue.net.blocking import BlockingClient
-from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest, MeasureResult
+from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
 # Places to cut of a whole range: tasks differ in size by no more than that; 24 bytes each.
 CUTS = 8192
@@ -33,9 +31,7 @@ class Contents(NamedTuple):
     widths: dict[str, float]
 
 
-def measure(
-    client: ClusterClient, wanted: TopicRange, schema: pa.Schema, on_missing: OnMissing, timeout_s: float
-) -> Contents:
+def measure(client: MetadataClient, wanted: TopicRange, schema: pa.Schema, on_missing: OnMissing) -> Contents:
     """What a range holds. With on_missing "earliest" an interval begins where its partition does by now.
 
     Args:
@@ -44,25 +40,24 @@ def measure(
     Raises:
         OffsetOutOfRange: retention has taken records of the range, or there are none yet at its end.
         UnknownTopicOrPartition: there is no such topic or partition.
-        RayQueueError: a leader could not be reached within the timeout (seconds).
+        RayQueueError: a leader could not be reached within `request.timeout.ms`.
     """
     slices = list(wanted)
     cuts = max(CUTS_MIN, CUTS // max(1, len(slices)))
 
-    def ask(channel: BlockingClient, questions: Sequence[Question], left_s: float) -> list[MeasureResult]:
-        queries = [MeasureQuery(one.topic_id, one.partition, *one.query) for one in questions]
-        return channel.call(MEASURE, MeasureRequest(queries, cuts), left_s).results
+    def build(batch: list[PartitionQuery]) -> MeasureRequest:
+        return MeasureRequest([MeasureQuery(q.topic_id, q.partition, *q.argument) for q in batch], cuts)
 
-    questions = [Question(wanted.topic, partition, (start, end)) for partition, start, end in slices]
-    answers = ask_leaders(client, questions, ask, timeout_s)
+    queries = [PartitionQuery(wanted.topic, partition, (start, end)) for partition, start, end in slices]
+    results = client.query_leaders(MEASURE, queries, build)
     found = []
     total = np.zeros(len(schema))
-    for question, answer in zip(questions, answers, strict=True):
-        held = answer.offsets[0], answer.offsets[-1]
-        check_held(question.where, question.query, held, on_missing)
-        if records := answer.records[-1]:
-            columns = (np.array(column, np.int64) for column in (answer.offsets, answer.records, answer.sizes))
-            found.append(Measured(question.partition, *columns))
-            total += records * np.array(answer.widths)
+    for query, result in zip(queries, results, strict=True):
+        held = result.offsets[0], result.offsets[-1]
+        check_held(f"{query.topic}-{query.partition}", query.argument, held, on_missing)
+        if records := result.records[-1]:
+            columns = (np.array(column, np.int64) for column in (result.offsets, result.records, result.sizes))
+            found.append(Measured(query.partition, *columns))
+            total += records * np.array(result.widths)
     records = sum(int(one.records[-1]) for one in found)
     return Contents(found, dict(zip(schema.names, (total / records).tolist(), strict=True)) if records else {})

@@ -7,10 +7,9 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple
 
 from rayqueue.client.arguments import as_int64, timestamp_ms
-from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.leader_queries import query_offsets
+from rayqueue.client.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.consumer import Consumer
-from rayqueue.data.connection import Connection, connected
+from rayqueue.data.connection import Connection, MetadataClient, connected
 from rayqueue.data.reading import OnMissing, check_on_missing
 from rayqueue.data.topic_range import Interval, TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition
@@ -73,7 +72,7 @@ def topic_range(
 
 
 def resolve(
-    client: ClusterClient,
+    client: MetadataClient,
     connection: Connection,
     info: TopicInfo,
     start_offset: Positions,
@@ -89,7 +88,7 @@ def resolve(
             f"end_offset lists partitions {sorted(unbegun)}, which start_offset omits. Add them to start_offset."
         )
     asked = sorted(starts)
-    bounds = bounds_of(client, info.name, asked)
+    bounds = client.run(fetch_bounds(client.metadata, info.name, asked))
     find = _Finder(client, connection, info.name, bounds, group_id)
     first = find.offsets({number: starts[number] for number in asked})
     last = find.offsets({number: ends.get(number, "latest") for number in asked})
@@ -142,18 +141,18 @@ def checked(position: Any) -> Position:
     )
 
 
-def bounds_of(client: ClusterClient, topic: str, partitions: list[int]) -> dict[int, Bounds]:
-    """What these partitions hold now; their leaders are asked."""
-    lows = query_offsets(client, [(topic, number, EARLIEST_TIMESTAMP) for number in partitions])
-    highs = query_offsets(client, [(topic, number, LATEST_TIMESTAMP) for number in partitions])
-    # Retention may take records between the two questions.
+async def fetch_bounds(metadata: ClusterMetadata, topic: str, partitions: list[int]) -> dict[int, Bounds]:
+    """Fetches the current start and end offsets of partitions from their leaders."""
+    lows = await metadata.list_offsets([PartitionQuery(topic, number, EARLIEST_TIMESTAMP) for number in partitions])
+    highs = await metadata.list_offsets([PartitionQuery(topic, number, LATEST_TIMESTAMP) for number in partitions])
+    # An unclean election between the two requests can move the end below the start.
     return {n: Bounds(min(a.offset, b.offset), b.offset) for n, a, b in zip(partitions, lows, highs, strict=True)}
 
 
 class _Finder(NamedTuple):
     """Looks positions up."""
 
-    client: ClusterClient
+    client: MetadataClient
     connection: Connection
     topic: str
     bounds: Mapping[int, Bounds]
@@ -162,9 +161,11 @@ class _Finder(NamedTuple):
     def offsets(self, positions: Mapping[int, Position]) -> dict[int, int]:
         """The offset of each partition's position."""
         timed = {number: timestamp_ms(at) for number, at in positions.items() if isinstance(at, datetime)}
-        answers = query_offsets(self.client, [(self.topic, *one) for one in timed.items()])
-        # No record is that new: the end.
-        by_time = {n: a.offset if a.offset >= 0 else self.bounds[n].high for n, a in zip(timed, answers, strict=True)}
+        # The offset is negative if no record is that recent. The position is then the end of the partition.
+        by_time = {
+            number: offset if offset >= 0 else self.bounds[number].high
+            for number, offset in self.client.list_offsets(self.topic, timed).items()
+        }
         committed = self._committed([number for number, position in positions.items() if position == "committed"])
         found: dict[int, int] = {}
         for number, position in positions.items():

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
+from rayqueue.client.leader_queries import query_offsets
 from rayqueue.client.offset_consumer import OffsetConsumer
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.data.positions import bounds_of
 from rayqueue.data.reading import OnMissing
 from rayqueue.data.stream_plan import Begun, StreamPlan
 from rayqueue.data.topic_range import TopicRange
@@ -19,6 +19,7 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownMember,
 )
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.stream")
@@ -125,12 +126,14 @@ class RangeConsumer(OffsetConsumer):
         """Asks the leaders for the partitions' bounds: news of records that came during the last dataset may be
         missing."""
         try:
-            held = bounds_of(self.client, self.topic, self.partitions_at_work())
+            partitions = self.partitions_at_work()
+            lows = query_offsets(self.client, [(self.topic, number, EARLIEST_TIMESTAMP) for number in partitions])
+            highs = query_offsets(self.client, [(self.topic, number, LATEST_TIMESTAMP) for number in partitions])
         except RayQueueError as error:
             self._try_on(error, f"Failed to look up the end offsets of {self.topic}")
             return
-        for partition, bounds in held.items():
-            self.learn_bounds(partition, bounds.low, bounds.high)
+        for partition, low, high in zip(partitions, lows, highs, strict=True):
+            self.learn_bounds(partition, min(low.offset, high.offset), high.offset)
 
     # --- committing --------------------------------------------------------------------------------------------------
 

@@ -22,6 +22,11 @@ T = TypeVar("T")
 _OF_MEMBERS = ("group_instance_id", "heartbeat_interval_ms", "partition_assignment", "session_timeout_ms")
 
 
+def _is_member_setting(name: str) -> bool:
+    setting = ConsumerConfig.find(name)
+    return setting is not None and setting.attribute in _OF_MEMBERS
+
+
 def stream_topic(
     topic: str,
     group_id: str,
@@ -72,7 +77,7 @@ def stream_topic(
     due = Trigger.of(trigger)
     positive_int(max_records, "max_records")
     check_on_missing(on_missing)
-    member = {name: settings.pop(name) for name in list(settings) if name.replace(".", "_") in _OF_MEMBERS}
+    member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
     common = {name: value for name, value in settings.items() if AdminConfig.find(name)}
     with connected(common) as (client, _):
         dataset_schema(TopicLayout(client.topic(topic)), column_names(columns))

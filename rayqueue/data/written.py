@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.leader_queries import Question, ask_leaders
-from rayqueue.data.connection import connected
+from rayqueue.client.metadata import PartitionQuery
+from rayqueue.data.connection import MetadataClient, connected
 from rayqueue.data.topic_range import Interval, TopicRange
 from rayqueue.data.write_ids import producers_of
-from rayqueue.net.blocking import BlockingClient
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import FIND_WRITTEN, FindWrittenRequest, WrittenQuery, WrittenResult
+from rayqueue.protocol.replica import FIND_WRITTEN, FindWrittenRequest, WrittenQuery
 
 
 class TopicWrite(NamedTuple):
@@ -52,7 +50,7 @@ def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
 
 
 def find_written(
-    client: ClusterClient, info: TopicInfo, producers: tuple[int, int], starts: Mapping[int, int] | None = None
+    client: MetadataClient, info: TopicInfo, producers: tuple[int, int], starts: Mapping[int, int] | None = None
 ) -> TopicRange:
     """The committed records of some producers.
 
@@ -67,14 +65,15 @@ def find_written(
     pending = {one.partition: (starts or {}).get(one.partition, 0) for one in info.partitions}
     found: dict[int, list[Interval]] = {}
     while pending:
-        questions = [Question(info.name, number, (*producers, start)) for number, start in pending.items()]
-        answers = dict(zip(pending, ask_leaders(client, questions, _ask_written), strict=True))
-        for number, answer in answers.items():
-            found.setdefault(number, []).extend(answer.intervals)
-        pending = {number: answer.next_offset for number, answer in answers.items() if answer.next_offset >= 0}
+        queries = [
+            PartitionQuery(info.name, number, (*producers, start), info.topic_id) for number, start in pending.items()
+        ]
+        results = dict(zip(pending, client.query_leaders(FIND_WRITTEN, queries, _build_request), strict=True))
+        for number, result in results.items():
+            found.setdefault(number, []).extend(result.intervals)
+        pending = {number: result.next_offset for number, result in results.items() if result.next_offset >= 0}
     return TopicRange(info.name, found, info.topic_id.hex())
 
 
-def _ask_written(channel: BlockingClient, questions: Sequence[Question], timeout_s: float) -> list[WrittenResult]:
-    queries = [WrittenQuery(q.topic_id, q.partition, *q.query) for q in questions]
-    return channel.call(FIND_WRITTEN, FindWrittenRequest(queries), timeout_s).results
+def _build_request(batch: list[PartitionQuery]) -> FindWrittenRequest:
+    return FindWrittenRequest([WrittenQuery(q.topic_id, q.partition, *q.argument) for q in batch])

@@ -114,9 +114,8 @@ def test_what_is_pickled_into_a_task_says_what_to_pass_instead() -> None:
     with (
         rayqueue.Producer(bootstrap_servers=ADDRESS) as producer,
         rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer,
-        rayqueue.AdminClient(ADDRESS) as admin,
     ):
-        for client in (producer, consumer, admin):
+        for client in (producer, consumer):
             with pytest.raises(TypeError):
                 pickle.dumps(client)
     for future in futures():
@@ -146,8 +145,6 @@ def test_what_is_no_name_of_a_topic(name: Any) -> None:
         for ask in (admin.describe_topic, admin.describe_topic_config, lambda it: admin.create_partitions(it, 5)):
             with pytest.raises(InvalidTopic):
                 ask(name)
-        with pytest.raises(InvalidTopic):
-            admin._client.topic(name)
 
 
 def test_a_pattern_is_told_from_a_name_by_its_beginning() -> None:

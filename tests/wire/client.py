@@ -12,9 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue import errors
-from rayqueue.client.cluster_client import ClusterClient
 from rayqueue.config.clients import AdminConfig
-from rayqueue.net.blocking import BlockingConnection
+from rayqueue.data.connection import MetadataClient
 from rayqueue.protocol.batches import decode, unpack_entries
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.replica import (
@@ -29,6 +28,7 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.testing import InProcessCluster
+from tests.raw_connection import RawConnection
 
 TIME = time_ns() // 1_000_000  # Retention would delete records with old timestamps.
 TIMEOUT_S = 30.0
@@ -95,7 +95,7 @@ def batch_of(topic: TopicInfo, values: list[bytes], **fields: Any) -> Batch:
 class Reader:
     """A fetch connection and the records that it has received."""
 
-    connection: BlockingConnection
+    connection: RawConnection
     values: list[bytes] = field(default_factory=list)
 
     def receive(self) -> list[FetchPart]:
@@ -117,19 +117,24 @@ class WireClient:
     """Opens connections to the leaders of an in-process cluster, with the rights of a client."""
 
     def __init__(self, cluster: InProcessCluster) -> None:
-        self.client = ClusterClient(AdminConfig.parse({"bootstrap.servers": cluster.bootstrap_servers}))
-        self._connections: list[BlockingConnection] = []
+        self.client = MetadataClient(
+            AdminConfig.parse({"bootstrap.servers": cluster.bootstrap_servers, "request.timeout.ms": "30s"})
+        )
+        self._connections: list[RawConnection] = []
+
+    def call_coordinator(self, api: Any, request: Any) -> Any:
+        return self.client.run(self.client.metadata.call_coordinator(api, request))
 
     def create(self, name: str, partitions: int = 1, **configs: str) -> TopicInfo:
         spec = TopicSpec(name, partitions, -1, {k.replace("_", "."): v for k, v in configs.items()}, b"", "")
-        response = self.client.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
+        response = self.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
         assert not response.results[0].error, response.results[0]
-        self.client.refresh([name], min_index=response.index)
+        self.client.run(self.client.metadata.refresh([name], min_index=response.index))
         return self.client.topic(name, refresh=True)
 
-    def connect(self, topic: TopicInfo, partition: int = 0) -> BlockingConnection:
+    def connect(self, topic: TopicInfo, partition: int = 0) -> RawConnection:
         info = self.client.topic(topic.name, refresh=True).partitions[partition]
-        connection = self.client.channel(info.host, info.port).connect(TIMEOUT_S, small_requests=False)
+        connection = RawConnection(info.host, info.port)
         self._connections.append(connection)
         return connection
 
@@ -144,16 +149,16 @@ class WireClient:
         self.client.close()
 
 
-def send(connection: BlockingConnection, batches: list[Batch], acks: int = -1, timeout_ms: int = 30_000) -> None:
+def send(connection: RawConnection, batches: list[Batch], acks: int = -1, timeout_ms: int = 30_000) -> None:
     request = ProduceRequest(acks, timeout_ms, [batch.header() for batch in batches])
     connection.send(PRODUCE, request, [batch.message for batch in batches])
 
 
-def receive_results(connection: BlockingConnection) -> list[ProduceResult]:
-    return PRODUCE.decode_response(connection.receive_within(TIMEOUT_S)).results
+def receive_results(connection: RawConnection) -> list[ProduceResult]:
+    return PRODUCE.decode_response(connection.receive(TIMEOUT_S)[0]).results
 
 
-def produce(connection: BlockingConnection, batch: Batch, **options: Any) -> ProduceResult:
+def produce(connection: RawConnection, batch: Batch, **options: Any) -> ProduceResult:
     """Sends one batch and waits for its result."""
     send(connection, [batch], **options)
     return receive_results(connection)[0]

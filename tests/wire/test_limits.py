@@ -11,8 +11,6 @@ import pytest
 from msgspec import inspect
 
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
-from rayqueue.client.leader_queries import query_offsets
-from rayqueue.net.blocking import BlockingClient
 from rayqueue.protocol import controller, groups, replica
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
@@ -23,6 +21,7 @@ from rayqueue.replication.fetch_session import SUBSCRIPTIONS_PER_STEP
 from rayqueue.replication.log_validator import LogValidator
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import unique_name
+from tests.raw_connection import call
 from tests.wire.client import (
     TIMEOUT_S,
     Batch,
@@ -93,17 +92,15 @@ def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wir
             offsets=[TopicPartition(topic.name, 0, 5), TopicPartition(topic.name, 1, 6)], asynchronous=False
         )
         assert [one.offset for one in consumer.committed([first, first, second])] == [5, 5, 6]
-    address = wire.client.call_broker(groups.FIND_GROUP_COORDINATOR, groups.FindGroupCoordinatorRequest(group), 30)
+    find = groups.FindGroupCoordinatorRequest(group)
+    address = wire.client.run(wire.client.metadata.call_broker(groups.FIND_GROUP_COORDINATOR, find))
     request = groups.OffsetFetchRequest(group, [groups.GroupPartition(topic.topic_id, 0)] * 1000)
-    channel: BlockingClient = wire.client.channel(address.host, address.port)
-    assert len(channel.call(groups.OFFSET_FETCH, request, TIMEOUT_S).offsets) == 1
+    assert len(call(address.host, address.port, groups.OFFSET_FETCH, request).offsets) == 1
 
 
 def test_reassignment_checks_each_partition_only_once(wire: WireClient, topic: TopicInfo):
     changes = [controller.Reassignment(topic.topic_id, 0, replicas) for replicas in ([99], [0])]
-    response = wire.client.call_coordinator(
-        controller.REASSIGN_PARTITIONS, controller.ReassignPartitionsRequest(changes)
-    )
+    response = wire.call_coordinator(controller.REASSIGN_PARTITIONS, controller.ReassignPartitionsRequest(changes))
     assert [result.error for result in response.results] == [errors.InvalidReplicaAssignment.code] * 2
 
 
@@ -181,8 +178,8 @@ def test_clients_split_their_requests_for_many_partitions(tmp_path):
     with InProcessCluster(tmp_path, config=config) as cluster:
         with AdminClient(cluster.bootstrap_servers) as admin:
             admin.create_topic("t", partitions=count)
-            results = query_offsets(admin._client, [("t", number, -1) for number in range(count)], TIMEOUT_S)
-            assert [result.offset for result in results] == [0] * count
+            resets = admin.reset_group_offsets("g", "latest", dry_run=True, topics=["t"])
+            assert [reset.after for reset in resets] == [0] * count
         with Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
             producer.produce("t", b"a", partition=count - 1).result(TIMEOUT_S)
         with Consumer(bootstrap_servers=cluster.bootstrap_servers, auto_offset_reset="earliest") as consumer:

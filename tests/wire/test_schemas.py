@@ -60,7 +60,7 @@ INVALID = {
 @pytest.mark.parametrize("name", INVALID)
 def test_invalid_schema_fails_only_its_topic(wire: WireClient, name: str):
     specs = [TopicSpec(unique_name("t"), 1, -1, {}, schema, "") for schema in (INVALID[name], schema_of(pa.int8()))]
-    response = wire.client.call_coordinator(CREATE_TOPICS, CreateTopicsRequest(specs))
+    response = wire.call_coordinator(CREATE_TOPICS, CreateTopicsRequest(specs))
     assert [result.error for result in response.results] == [errors.SchemaMismatch.code, 0]
 
 

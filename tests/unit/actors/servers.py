@@ -14,8 +14,8 @@ from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, ProcessReport
 from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.net.blocking import BlockingClient
 from rayqueue.testing import wait_until
+from tests import raw_connection
 
 HOST = "127.0.0.1"
 MEMBER_TOKEN = "the-member-token"
@@ -84,7 +84,7 @@ def wait_for_state(actor: Actor, state: str) -> ProcessReport:
 
 
 def call(actor: Actor, api: Any, request: Any, token: str | None = MEMBER_TOKEN) -> Any:
-    return BlockingClient(HOST, actor.port, token).call(api, request, TIMEOUT_S)
+    return raw_connection.call(HOST, actor.port, api, request, token)
 
 
 @contextmanager

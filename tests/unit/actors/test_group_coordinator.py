@@ -23,12 +23,12 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.groups.coordinator import GroupCoordinatorConfig
 from rayqueue.groups.records import BARRIER, OffsetAndMetadata, OffsetKey, ShardOwner, encode_record
-from rayqueue.net.blocking import BlockingClient, BlockingConnection
 from rayqueue.net.connection import Connector
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.raw_connection import RawConnection
 from tests.unit.actors.servers import HOST, TIMEOUT_S, blocked_loop, call
 from tests.unit.actors.test_security import tls_config
 
@@ -55,8 +55,8 @@ class Groups:
         broker = next(iter(self.cluster._brokers.values()))
         return call(broker, rpc.FIND_GROUP_COORDINATOR, rpc.FindGroupCoordinatorRequest(group_id), None)
 
-    def connect(self, group_id: str = "g") -> BlockingConnection:
-        return BlockingClient(HOST, self.address(group_id).port).connect(TIMEOUT_S)
+    def connect(self, group_id: str = "g") -> RawConnection:
+        return RawConnection(HOST, self.address(group_id).port)
 
     def call(self, api: Any, request: Any) -> Any:
         """Sends a request, and retries it after retriable errors."""

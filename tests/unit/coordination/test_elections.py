@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client.admin.topics import describe_cluster
+from rayqueue.client.descriptions import describe_cluster
 from rayqueue.coordination.controller import (
     SHUTDOWN_EXPIRY_MS,
     UNCLEAN_GRACE_MS,

@@ -35,7 +35,7 @@ def test_split_covers_a_range_with_gaps(env: Env) -> None:
             env.fill(topic, 10, partition, start)
     wanted = TopicRange(topic, {0: [(0, 10), (25, 50), (60, 61)], 1: [(3, 40), (90, 100)]})
     with connected({"bootstrap_servers": env.servers}) as (client, _):
-        contents = measure(client, wanted, DEFAULT_SCHEMA, "error", TIMEOUT)
+        contents = measure(client, wanted, DEFAULT_SCHEMA, "error")
     assert [int(one.records[-1]) for one in contents.measured] == [10, 25, 1, 37, 10]
     parts = split(wanted, contents.measured, 4)
     assert len(parts) > 1 and sum(part.records for part in parts) == wanted.offsets

@@ -1,4 +1,4 @@
-"""What `status` says of partitions."""
+"""The problems, the groups and the formatting of a cluster status."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client.admin import status_groups as cluster_groups
+from rayqueue import admin
 from rayqueue.client.descriptions import GroupSummary
 from rayqueue.cluster_status import (
     ClusterStatus,
@@ -30,7 +30,7 @@ def status(*partitions: PartitionStatus) -> ClusterStatus:
 def test_healthy_partition_has_no_problems() -> None:
     found = status(PartitionStatus(0, 1, 4, [1, 2, 3], [1, 2, 3], offline=False, min_isr=2))
     assert partition_problems(found) == []
-    assert repr(found) == str(found), "what an interactive session shows"
+    assert repr(found) == str(found)
 
 
 def test_problems_are_ordered_by_severity() -> None:
@@ -50,7 +50,7 @@ def test_problems_are_ordered_by_severity() -> None:
     assert [counts[k] for k in ("under_replicated", "under_min_isr", "offline", "unclean")] == [4, 1, 1, 1]
 
 
-def test_a_reassignment_is_shown_and_is_no_problem() -> None:
+def test_reassignment_is_listed_but_is_not_a_problem() -> None:
     moving = PartitionStatus(0, 1, 4, [1, 2, 3], [1, 2], offline=False, adding=[3], removing=[2], min_isr=1)
     found = status(moving)
     assert partition_problems(found) == [] and found.reassigning == [("t", 0)]
@@ -65,21 +65,21 @@ def test_processes_on_a_lost_node_share_one_problem() -> None:
     def process(role: str, number: int, state: str, node_id: str) -> ProcessStatus:
         broker, coordinator = (-1, number) if role == "coordinator" else (number, -1)
         return ProcessStatus(
-            role, broker, -1, state, "why" * (state != "running"), "", 0, node_id, "", "", coordinator_id=coordinator
+            role, broker, -1, state, "reason" * (state != "running"), "", 0, node_id, "", "", coordinator_id=coordinator
         )
 
     processes = {
         "c/coordinator-1": process("coordinator", 1, "gone", "lost"),
         "c/broker-0": process("broker", 0, "gone", "lost"),
         "c/broker-0/replica-0": process("replica", 0, "gone", "lost"),
-        "c/broker-1": process("broker", 1, "gone", "there"),
-        "c/broker-2": process("broker", 2, "running", "there"),
-        "c/broker-2/replica-0": process("replica", 2, "gone", "before"),  # it came back with its disk, elsewhere
-        "c/broker-2/replica-1": dataclasses.replace(process("replica", 2, "running", "there"), problem="t-0: full"),
-        "c/broker-2/replica-2": process("standby", 2, "starting", "there"),
-        "c/broker-2/replica-3": process("standby", 2, "gone", "there"),
+        "c/broker-1": process("broker", 1, "gone", "alive"),
+        "c/broker-2": process("broker", 2, "running", "alive"),
+        "c/broker-2/replica-0": process("replica", 2, "gone", "before"),  # The broker has moved to a new node.
+        "c/broker-2/replica-1": dataclasses.replace(process("replica", 2, "running", "alive"), problem="t-0: full"),
+        "c/broker-2/replica-2": process("standby", 2, "starting", "alive"),
+        "c/broker-2/replica-3": process("standby", 2, "gone", "alive"),
     }
-    lost_node, *others = process_problems(processes, {"there"})
+    lost_node, *others = process_problems(processes, {"alive"})
     assert "coordinator 1" in lost_node and "broker 0" in lost_node
     assert [problem.split()[0].rstrip(":") for problem in others] == [
         "c/broker-1",
@@ -90,18 +90,18 @@ def test_processes_on_a_lost_node_share_one_problem() -> None:
 
 
 class SlowAdmin:
-    """Of three groups; each takes two seconds to describe."""
+    """An admin client with three groups. Describing one advances the clock by two seconds."""
 
     now_s = 0.0
 
-    def __init__(self, settings: Any) -> None:
+    def __init__(self, settings: Any, **keywords: Any) -> None:
         self.settings = settings
 
     def __enter__(self) -> SlowAdmin:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Nothing is open."""
+        """Does nothing."""
 
     def list_groups(self) -> list[GroupSummary]:
         return [GroupSummary(name, "Stable", 2) for name in "abc"]
@@ -114,26 +114,26 @@ class SlowAdmin:
 @pytest.fixture
 def slow(monkeypatch: pytest.MonkeyPatch) -> None:
     SlowAdmin.now_s = 0.0
-    monkeypatch.setattr(cluster_groups, "AdminClient", SlowAdmin)
-    monkeypatch.setattr(cluster_groups, "time", SimpleNamespace(monotonic=lambda: SlowAdmin.now_s))
+    monkeypatch.setattr(admin, "AdminClient", SlowAdmin)
+    monkeypatch.setattr(admin, "time", SimpleNamespace(monotonic=lambda: SlowAdmin.now_s))
 
 
 def with_groups_topic() -> ClusterStatus:
     return ClusterStatus("c", "id", "h:1", False, "", 3, 17, [], [TopicStatus(GROUPS_TOPIC, True, [])])
 
 
-def test_groups_whose_leaders_are_slow_are_shown_without_their_lag(slow: None) -> None:
-    found = cluster_groups.with_groups(with_groups_topic(), {})
+def test_groups_after_the_deadline_have_no_lag(slow: None) -> None:
+    found = admin.with_groups(with_groups_topic(), {})
     assert [one.lag for one in found.groups] == [7, 7, None]
     assert {(one.state, one.members) for one in found.groups} == {("Stable", 2)}
 
 
-def test_a_status_comes_also_without_the_groups(slow: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    def silent(_: SlowAdmin) -> list[GroupStatus]:
-        raise RequestTimeout("nobody answers")
+def test_failure_to_list_groups_is_a_problem(slow: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(_: SlowAdmin) -> list[GroupStatus]:
+        raise RequestTimeout("The request timed out.")
 
-    monkeypatch.setattr(SlowAdmin, "list_groups", silent)
-    found = cluster_groups.with_groups(with_groups_topic(), {})
+    monkeypatch.setattr(SlowAdmin, "list_groups", time_out)
+    found = admin.with_groups(with_groups_topic(), {})
     assert found.groups == [] and len(found.problems) == 1
 
 

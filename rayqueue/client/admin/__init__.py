@@ -1,1 +1,0 @@
-"""The admin client's parts, and what it tells: plain values."""
