@@ -103,16 +103,17 @@ class SocketTransport:
             if context is not None:
                 await self._start_tls(context)
         except ssl.SSLCertVerificationError as error:
-            self._fail(
-                AuthenticationError(
-                    f"Failed to verify the certificate of {connection.address}: {error.verify_message} Check "
-                    "ssl.ca.location and the names in the certificate."
-                )
+            untrusted = AuthenticationError(
+                f"Failed to verify the certificate of {connection.address}: {error.verify_message.rstrip('.')}. Check "
+                "ssl.ca.location and the names in the certificate."
             )
+            untrusted.__cause__ = error
+            self._fail(untrusted)
         except RayQueueError as error:
             self._fail(error)
         except (OSError, UnicodeError) as error:
-            self._fail(BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}"))
+            hint = " Check that the cluster uses TLS, or omit security.protocol." if self._tls else ""
+            self._fail(BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}.{hint}"))
         else:
             self._open = True
             self._flush()
@@ -247,6 +248,9 @@ class SocketTransport:
         self._fail(BrokerNotAvailable(f"Lost the connection to {self._connection.address}: {error}"))
 
     def _fail(self, error: RayQueueError) -> None:
+        if self._open and not self._tls and not self._connection.opened.done:
+            # A TLS server closes the connection or sends an alert when it receives a plaintext handshake.
+            error = type(error)(f"{str(error).rstrip('.')}. If the cluster uses TLS, set security.protocol=SSL.")
         self._driver.scheduler.call_soon(partial(self._connection.close, error))
         self._open = False
 

@@ -279,13 +279,15 @@ class ClusterMetadata:
             nonlocal timeout
             endpoints = self._broker_endpoints()
             addresses = ", ".join(format_address(endpoint.host, endpoint.port) for endpoint in endpoints)
-            failure: RayQueueError = BrokerNotAvailable(
+            unreachable = (
                 f"Cannot reach a broker at {addresses}. Run `rayqueue status` to check the cluster and its address."
             )
+            failure = BrokerNotAvailable(unreachable)
             for endpoint in endpoints:
                 try:
                     response = await self.scheduler.with_timeout(self.network.call(endpoint, api, request), timeout)
                 except (BrokerNotAvailable, RequestTimeout) as error:
+                    failure = BrokerNotAvailable(f"{unreachable} The last error was: {error}")
                     failure.__cause__ = error
                     self._failed_brokers.add(endpoint)
                     self.scheduler.record_error(failure)

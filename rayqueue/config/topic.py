@@ -170,4 +170,8 @@ class TopicConfig(Config, kind="topic"):
     @classmethod
     def to_texts(cls, given: Mapping[str, Any]) -> dict[str, str]:
         """Validates each given setting, and returns canonical text by dotted name, as in the metadata log."""
-        return {attribute.replace("_", "."): to_text(value) for attribute, value in cls.normalize(given).items()}
+        values = cls.normalize(given)
+        if len(values) < len(given):
+            names = [cls.lookup(key).name for key in given]
+            raise ConfigError(f"The setting {max(names, key=names.count)!r} is given twice. Remove one of them.")
+        return {attribute.replace("_", "."): to_text(value) for attribute, value in values.items()}

@@ -403,7 +403,7 @@ def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dic
     """Validates topic settings, and returns them with dotted names and canonical values.
 
     Raises:
-        ConfigError: A setting is unknown, invalid or given with two values, or it contradicts another one.
+        ConfigError: A setting is unknown, invalid or given twice, or it contradicts another one.
     """
     TopicConfig.parse(given)
     overrides = TopicConfig.to_texts(given)
