@@ -38,7 +38,7 @@ import socket
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection, copy_error
@@ -244,7 +244,9 @@ class GroupMembership:
         self._fencings = 0  # The consecutive times that the member was fenced without receiving an assignment.
 
         self._timer: Timer | None = None  # Ends the session while stable, and ends the attempt to leave while leaving.
-        self._may_be_registered = False  # Whether the coordinator may know the member, so that it must be told to leave.
+        self._may_be_registered = (
+            False  # Whether the coordinator may know the member, so that it must be told to leave.
+        )
         self._left: Future[None] = Future()
         self._poll_interval_exceeded = False  # Whether the member stays out of the group until the next poll.
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client.groups.core import member
+from rayqueue.client import membership
 from rayqueue.client.producer.core import lanes
-from rayqueue.errors import AuthenticationError, BrokerNotAvailable, FencedInstance, UnknownMember
-from rayqueue.protocol.groups import LEAVE_EPOCH, GroupCoordinatorAddress
+from rayqueue.errors import FencedInstance, UnknownMember
+from rayqueue.protocol.groups import LEAVE_EPOCH
 from rayqueue.raft import raft
 from tests.simulation.quorum.simulation import Simulation as Quorum
-from tests.unit.client.groups.member_rig import Rig, part
 from tests.unit.client.producer.test_delivery_simulation import World as Delivery
+from tests.unit.client.scripted_group import ScriptedClient
 
 Transitions = set[tuple[str, str]]
 
@@ -67,27 +67,26 @@ def test_producer_batch_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run_random_member(seed: int) -> None:
     """Sends random events to a member. The group simulation reaches some of its transitions too rarely."""
-    random, rig = Random(seed), Rig()
-    machine = rig.machine
-    address = GroupCoordinatorAddress(3, 1, "host", 9, "inc", rig.epoch)
-    unavailable = BrokerNotAvailable("unavailable")
+    random, client = Random(seed), ScriptedClient()
+    member = client.membership
     events = (
-        lambda: machine.subscribe(["a"]),
-        lambda: machine.leave(rig.now),
-        lambda: machine.on_found(random.choice((address, address, unavailable, AuthenticationError("token"))), rig.now),
-        lambda: machine.on_opened(rig.now),
-        lambda: machine.on_closed(unavailable, rig.now),
-        lambda: rig.answer(LEAVE_EPOCH if machine.phase is member.Phase.LEAVING else 1, [part(0)]),
-        lambda: rig.answer(0, error=random.choice((UnknownMember.code, FencedInstance.code)), message="refused"),
-        lambda: machine.take([part(0)]),
-        lambda: machine.take_lost(),
-        lambda: rig.pass_ms(random.choice((500, 50_000))),
+        lambda: member.subscribe(["t"]),
+        lambda: client.scheduler.start(member.leave()),
+        lambda: client.connection.close(),
+        lambda: client.respond(LEAVE_EPOCH if member.state is membership.MemberState.LEAVING else 1, [0]),
+        lambda: client.reject(random.choice((UnknownMember, FencedInstance))),
+        lambda: member.acquire(member.to_acquire()),
+        member.take_lost,
+        lambda: client.advance(random.choice((0.5, 50))),
     )
-    for _ in range(300):
+    client.subscribe()
+    for _ in range(100):
         random.choice(events)()
-        rig.plan()
+        client.run_due()
+    client.scheduler.cancel_all()
 
 
 def test_group_member_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = lambda: [run_random_member(seed) for seed in range(20)]  # noqa: E731
-    check(member, record_transitions(member.MemberMachine, "phase", lambda phase: phase.name.lower(), run, monkeypatch))
+    run = lambda: [run_random_member(seed) for seed in range(10)]  # noqa: E731
+    made = record_transitions(membership.GroupMembership, "state", lambda state: state.name.lower(), run, monkeypatch)
+    check(membership, made)

@@ -435,10 +435,8 @@ class Cluster:
             response = GroupCoordinatorNotAvailable("There is no newer coordinator.")
         self.scheduler.after(self.random.randrange(200, 5_000), partial(on_response, response))
 
-    def call(self, message: Any, on_response: Callable[[Any], None]) -> None:
-        """Sends a request to a coordinator, usually to the right one. The response is None after a timeout."""
-        leader, _ = self._known_leaders[self.random.choice(BROKER_IDS)]
-        broker_id = leader if self.random.random() < 0.95 else self.random.choice(BROKER_IDS)
+    def call(self, broker_id: int, message: Any, on_response: Callable[[Any], None]) -> None:
+        """Sends a request to a coordinator. The response is None after a timeout."""
         client, respond = object(), first_call_only(on_response)
         self.network.attach(client, respond)
         self.network.send(client, broker_id, (client, message))

@@ -1,33 +1,26 @@
-"""A simulated consumer: the client's real membership state machine, and an application that polls and commits.
-
-It commits like the real client. One commit is in progress at a time, and each retry carries the epoch in which the
-positions were read. An abandoned request can still arrive.
-"""
+"""A simulated consumer: the client's real membership and commit manager, and an application that polls and commits."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import count
 from typing import Any
 
-from rayqueue.client.groups.core.effects import Connect, Find, HangUp, Member, Say, Tell
-from rayqueue.client.groups.core.member import MemberMachine
+from rayqueue.client.scheduler import Future
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import (
     CommittedOffset,
-    GroupHeartbeatResponse,
+    FindGroupCoordinatorRequest,
     GroupPartition,
-    OffsetCommitRequest,
     OffsetCommitResponse,
     OffsetFetchRequest,
     OffsetFetchResponse,
 )
 from tests.simulation.framework import Clock, Process
-from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Stream
-
-COMMIT_TIMEOUT_US = 2_500_000
-RETRY_BACKOFF_US = 200_000
+from tests.simulation.groups.client import GroupClient, HeartbeatConnection
+from tests.simulation.groups.cluster import Cluster, Stream
 
 
 class SimulatedConsumer:
@@ -43,219 +36,194 @@ class SimulatedConsumer:
         random = self._random = cluster.random
         self.name, self.group_id, self.topics, self.instance_id = name, group_id, topics, instance_id
         self.assignor = "range" if name[-1] in "258" else "uniform"
+        self.session_timeout_ms = random.choice((2_000, 3_000, 6_000))
         self._cluster, self._scheduler = cluster, cluster.scheduler
         self._clock = Clock(cluster.scheduler, random.uniform(0.98, 1.02), random.randrange(10_000))
-        self.session_timeout_ms = random.choice((2_000, 3_000, 6_000))
-        self._rebalance_timeout_ms = random.choice((0, 0, 4_000))
-        self._local_broker = random.choice(BROKER_IDS)
-        self._processing_us = random.choice((20_000, 100_000, 400_000))
+        self._processing_s = random.choice((0.02, 0.1, 0.4))
         self._incarnations = count(1)
+        self._settings = {
+            "group.id": group_id,
+            "partition.assignment": self.assignor,
+            "session.timeout.ms": self.session_timeout_ms,
+            "max.poll.interval.ms": 4_000,
+            "max.poll.interval.action": random.choice(("warn", "warn", "leave")),
+            "request.timeout.ms": 2_500,
+            "retry.backoff.ms": 50,
+            "retry.backoff.max.ms": 500,
+            **({"group.instance.id": instance_id} if instance_id else {}),
+        }
         cluster.checker.consumers.append(self)
         self.start()
 
     @property
     def owned(self) -> Collection[GroupPartition]:
-        return self.machine.held.keys()
+        return self.membership.owned.keys()
 
     def start(self) -> None:
-        self.member_id = f"{self.name}.{next(self._incarnations)}"
-        member = Member(
-            self.group_id,
-            self.member_id,
-            self.instance_id,
-            f"host{self._local_broker}",
-            self.name,
-            self.assignor,
-            self.session_timeout_ms,
-            self._rebalance_timeout_ms,
-            3_000,
-            1_000,
-            1_000,
-            lambda failures: min(50 << min(failures, 4), 500) + self._random.randrange(50),
+        self._client = GroupClient(
+            self._settings,
+            lambda: self._clock.now_ms() / 1000,
+            self._send_request,
+            self._connect,
+            lambda: self._changed.set_result(None),
+            self._random.randrange(2**32),
         )
-        self.machine = MemberMachine(member)
-        self.machine.local_brokers = [self._local_broker]
+        self.membership = self._client.membership
+        self.member_id = self.membership.member_id = f"{self.name}.{next(self._incarnations)}"
         self.positions: dict[GroupPartition, int | None] = {}
         self.stream: Stream | None = None
         self.is_leaving = False
-        self._attempt: object = None  # Identifies the current attempt to reach a coordinator.
-        self._sequences = count(1)
-        self._is_committing = False
-        self.process = Process(self._scheduler, self._clock, self.machine, self._step, lambda _: None, self._perform)
+        self._changed: Future[None] = Future()
+        self.process = Process(self._scheduler, self._clock, self, self._step, lambda: None, lambda _: None)
+        self._client.scheduler.start(self._run_application())
         self.subscribe(self.topics)
-        self._schedule_work()
 
     def kill(self) -> None:
         self._cluster.trace.add(self.name, "is killed")
         self.process.end()
         if self.stream is not None:
             self.stream.reset()
+        self.shut_down()
+
+    def shut_down(self) -> None:
+        """Closes the coroutines of a process that has ended, without any effect on the cluster."""
+        self.process.end()
+        self._client.scheduler.cancel_all()
 
     def leave(self) -> None:
         """Leaves the group without a final commit."""
         self._cluster.trace.add(self.name, "leaves")
         self.is_leaving = True
-        self.process.post(self.machine.leave)
+        self.process.post(lambda: self._client.scheduler.spawn(self.membership.leave()))
 
     def subscribe(self, topics: Sequence[str]) -> None:
         self.topics = topics
-        self.process.post(lambda _: self.machine.subscribe(topics))
+        self.process.post(partial(self.membership.subscribe, topics))
 
-    # Membership
+    # The driver
+
+    def next_deadline_ms(self) -> int | None:
+        delay = self._client.scheduler.delay()
+        return None if delay is None else self._clock.now_ms() + math.ceil(delay * 1000)
+
+    def _step(self, event: Callable[[], Any], _: int) -> Sequence[Any]:
+        event()
+        self._client.run_due()
+        return ()
 
     def _in_this_process(self, action: Callable[..., Any]) -> Callable[..., None]:
         """Returns a callback that waits while the process is paused, and does nothing once it has ended."""
         process = self.process
-        return lambda *args: process.post(lambda _: action(*args))
+        return lambda *args: process.post(partial(action, *args))
 
-    def _step(self, event: Callable[[int], Any], now_ms: int) -> Sequence[Any]:
-        event(now_ms)
-        effects = self.machine.plan(now_ms)
-        self.machine.validate()
-        return effects
+    def _send_request(self, broker_id: int, request: Any, on_response: Callable[[Any], None]) -> None:
+        cluster, checker = self._cluster, self._cluster.checker
+        if isinstance(request, FindGroupCoordinatorRequest):
+            cluster.find_coordinator(request.failed_epoch, self._in_this_process(on_response))
+            return
+        is_fetch = isinstance(request, OffsetFetchRequest)
+        minimums = checker.acknowledged_offsets(self.group_id, request.partitions) if is_fetch else []
 
-    def _perform(self, effects: Sequence[Any]) -> None:
-        for effect in effects:
-            match effect:
-                case Find(failed_epoch):
-                    self._attempt = object()
-                    on_found = self._in_this_process(partial(self._on_found, self._attempt))
-                    self._cluster.find_coordinator(failed_epoch, on_found)
-                case Connect(address):
-                    self._attempt = object()
-                    self._connect(address.broker_id)
-                case Say(heartbeat):
-                    assert self.stream is not None
-                    if self._cluster.trace.on:
-                        self._cluster.trace.add(self.name, f"sends {heartbeat}")
-                    self.stream.send_to_coordinator(heartbeat)
-                case HangUp():
-                    if self.stream is not None:
-                        self.stream.close()
-                    self._attempt = self.stream = None
-                case Tell():
-                    delay_us = self._random.randrange(1, self._processing_us)
-                    self._scheduler.after(delay_us, self._in_this_process(self._poll))
+        def check_and_respond(response: Any) -> None:
+            if isinstance(response, OffsetFetchResponse):
+                checker.fetched(response.offsets, minimums)
+            elif isinstance(response, OffsetCommitResponse):
+                outcomes = zip(request.offsets, response.errors, strict=True)
+                checker.commit_acknowledged(self.group_id, [offset for offset, error in outcomes if not error])
+            on_response(response)
 
-    def _on_found(self, attempt: object, response: Any) -> None:
-        if attempt is self._attempt:
-            self.machine.on_found(response, self._clock.now_ms())
+        cluster.call(broker_id, request, self._in_this_process(check_and_respond))
 
-    def _connect(self, broker_id: int) -> None:
-        cluster, member = self._cluster, (self.group_id, self.member_id)
-        on_connected = self._in_this_process(partial(self._on_connected, self._attempt))
-        callbacks = self._in_this_process(self._on_response), self._in_this_process(self._on_closed)
+    def _connect(self, connection: HeartbeatConnection) -> None:
+        cluster, process = self._cluster, self.process
+
+        def transmit(stream: Stream, heartbeat: Any) -> None:
+            if cluster.trace.on:
+                cluster.trace.add(self.name, f"sends {heartbeat}")
+            stream.send_to_coordinator(heartbeat)
+
+        def disconnect(stream: Stream) -> None:
+            if process.alive:
+                self.stream = None
+                stream.close()
+
+        @self._in_this_process
+        def receive(_: Stream, response: Any) -> None:
+            if cluster.trace.on:
+                cluster.trace.add(self.name, f"receives {response}")
+            if connection.opened.done:  # The real coordinator sends nothing before the first heartbeat.
+                connection.receive(response)
+
+        @self._in_this_process
+        def connected(stream: Stream) -> None:
+            if connection.closed:
+                stream.close()
+                return
+            self.stream = stream
+            connection.transmit, connection.disconnect = partial(transmit, stream), partial(disconnect, stream)
+            connection.opened.set_result(None)
+
+        close = self._in_this_process(lambda *_: connection.close())
+        member = self.group_id, self.member_id
 
         def accept() -> None:
-            coordinator = cluster.coordinators[broker_id]
-            if coordinator.process.alive and (self.name, broker_id) not in cluster.black_holes:
-                stream = Stream(cluster, coordinator, self.name, member, *callbacks)
-                self._scheduler.after(self._random.randrange(100, 2_000), partial(on_connected, stream))
+            coordinator = cluster.coordinators[connection.broker_id]
+            if coordinator.process.alive and (self.name, connection.broker_id) not in cluster.black_holes:
+                stream = Stream(cluster, coordinator, self.name, member, receive, close)
+                self._scheduler.after(self._random.randrange(100, 2_000), connected, stream)
             else:
-                self._scheduler.after(self._random.randrange(200, 50_000), partial(on_connected, None))
+                self._scheduler.after(self._random.randrange(200, 50_000), close)
 
         self._scheduler.after(self._random.randrange(100, 2_000), accept)
 
-    def _on_connected(self, attempt: object, stream: Stream | None) -> None:
-        if attempt is not self._attempt:
-            if stream is not None:
-                stream.close()
-        elif stream is None:
-            self.machine.on_closed(RayQueueError("Failed to connect."), self._clock.now_ms())
-        else:
-            self.stream = stream
-            self.machine.on_opened(self._clock.now_ms())
-
-    def _on_response(self, stream: Stream, response: GroupHeartbeatResponse) -> None:
-        if stream is self.stream:
-            if self._cluster.trace.on:
-                self._cluster.trace.add(self.name, f"receives {response}")
-            self.machine.on_response(response, self._clock.now_ms())
-
-    def _on_closed(self, stream: Stream) -> None:
-        if stream is self.stream:
-            self.stream = None
-            self.machine.on_closed(RayQueueError("The connection was reset."), self._clock.now_ms())
-
     # The application
 
-    def _schedule_work(self) -> None:
-        max_us = self._processing_us * (20 if self._random.random() < 0.02 else 1)
-        self._scheduler.after(self._random.randrange(1, max_us), self._in_this_process(self._work))
+    async def _run_application(self) -> None:
+        scheduler, random = self._client.scheduler, self._random
+        while True:
+            if random.random() < 0.02:
+                await scheduler.sleep(random.random() * self._processing_s * 20)
+            else:
+                await scheduler.wait(self._changed, random.random() * self._processing_s)
+            self._changed = Future()
+            self.membership.polling = True
+            await self._reconcile()
+            self.membership.polling, self.membership.polled = False, True
+            for partition, position in self.positions.items():
+                if position is not None:
+                    self.positions[partition] = position + random.randrange(5)
+            if random.random() < 0.5:
+                self._commit()
+                if random.random() < 0.5:
+                    await self._client.commits.flush()
 
-    def _work(self) -> None:
-        self._poll()
-        for partition, position in self.positions.items():
-            if position is not None:
-                self.positions[partition] = position + self._random.randrange(5)
-        if self._random.random() < 0.5 and not self._is_committing:
-            self._commit(lambda: None)
-        self._schedule_work()
-
-    def _poll(self) -> None:
-        if self._is_committing:
-            return  # The application's thread is blocked in the commit.
-        if self.machine.changes().lost:
-            self.machine.take_lost()
+    async def _reconcile(self) -> None:
+        membership = self.membership
+        if membership.take_lost():
             self.positions.clear()
-        changes = self.machine.changes()
-        if changes.revoke:
-            self._commit(partial(self._release, list(changes.revoke)))
-        elif changes.assign:
-            partitions = self.machine.take(list(changes.assign))
-            self._cluster.trace.add(self.name, f"reads {sorted(partition.partition for partition in partitions)}")
-            self._cluster.checker.started_reading(self, partitions)
-            self.positions.update(dict.fromkeys(partitions))
-            self._fetch_offsets()
+        if revoked := membership.to_release():
+            self._commit()
+            await self._client.commits.flush()
+            for partition in revoked:
+                del self.positions[partition]
+            membership.release(revoked)
+        if acquired := list(membership.acquire(membership.to_acquire())):
+            self._cluster.trace.add(self.name, f"reads {sorted(partition.partition for partition in acquired)}")
+            self._cluster.checker.started_reading(self, acquired)
+            self.positions.update(dict.fromkeys(acquired))
+        if unknown := [partition for partition, position in self.positions.items() if position is None]:
+            fetch = self._client.commits.fetch_committed(unknown, as_member=True)
+            try:
+                fetched = await self._client.scheduler.with_timeout(fetch, 2.0)
+            except RayQueueError:
+                return  # The next poll tries again.
+            self.positions.update({partition: found.offset or 0 for partition, found in fetched.items()})
 
-    def _release(self, partitions: list[GroupPartition]) -> None:
-        for partition in partitions:
-            self.positions.pop(partition, None)
-        self.machine.gave_up(partitions)
-
-    def _fetch_offsets(self) -> None:
-        partitions = [partition for partition, position in self.positions.items() if position is None]
-        if not partitions:
-            return
-        minimums = self._cluster.checker.acknowledged_offsets(self.group_id, partitions)
-
-        def on_response(response: Any) -> None:
-            if not isinstance(response, OffsetFetchResponse):
-                self._scheduler.after(RETRY_BACKOFF_US, self._in_this_process(self._fetch_offsets))
-                return
-            self._cluster.checker.fetched(response.offsets, minimums)
-            for partition, committed in zip(partitions, response.offsets, strict=True):
-                if partition in self.positions and self.positions[partition] is None and self.machine.epoch:
-                    self.positions[partition] = max(committed.offset, 0)
-
-        request = OffsetFetchRequest(self.group_id, partitions, self.member_id)
-        self._cluster.call(request, self._in_this_process(on_response))
-
-    def _commit(self, on_done: Callable[[], None]) -> None:
-        """Commits all positions, and calls `on_done` after a response or the timeout."""
+    def _commit(self) -> None:
         offsets = [
             CommittedOffset(partition.topic_id, partition.partition, position)
             for partition, position in sorted(self.positions.items())
-            if position is not None and partition in self.owned
+            if position is not None
         ]
-        if not offsets:
-            on_done()
-            return
-        epoch, deadline_us = self.machine.epoch, self._scheduler.now_us + COMMIT_TIMEOUT_US
-
-        def send() -> None:
-            request = OffsetCommitRequest(self.group_id, self.member_id, epoch, offsets, next(self._sequences))
-            self._cluster.call(request, self._in_this_process(on_response))
-
-        def on_response(response: Any) -> None:
-            if isinstance(response, OffsetCommitResponse):
-                accepted = [offset for offset, error in zip(offsets, response.errors, strict=True) if not error]
-                self._cluster.checker.commit_acknowledged(self.group_id, accepted)
-            elif (response is None or response.retriable) and self._scheduler.now_us < deadline_us:
-                self._scheduler.after(self._random.randrange(1, RETRY_BACKOFF_US), self._in_this_process(send))
-                return
-            self._is_committing = False
-            on_done()
-
-        self._is_committing = True
-        send()
+        if not self.is_leaving:
+            self._client.commits.commit(offsets, self.membership.commit_epoch)

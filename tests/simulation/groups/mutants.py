@@ -1,4 +1,4 @@
-"""Planted bugs in the group coordinator, which the simulation must detect."""
+"""Planted bugs in the group coordinator and in its client, which the simulation must detect."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rayqueue.client.membership import GroupMembership
 from rayqueue.groups import offsets
 from rayqueue.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.groups.group import ConsumerGroup, MemberAssignment
@@ -17,6 +18,7 @@ _next_assignment = ConsumerGroup._next_assignment
 _heartbeat = ConsumerGroup.heartbeat
 _flush = GroupCoordinatorShard._flush
 _unload = GroupCoordinatorShard._unload
+_next_heartbeat = GroupMembership._next_heartbeat
 
 
 def assign_owned_partitions(group: ConsumerGroup, member_id: str, epoch: int) -> MemberAssignment | None:
@@ -60,6 +62,12 @@ def keep_state(shard: GroupCoordinatorShard) -> None:
     shard.state = state
 
 
+def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRequest:
+    request = _next_heartbeat(membership)
+    request.owned = sorted(membership.owned.keys() - membership.to_release().keys())
+    return request
+
+
 MUTANTS: Mutants = {
     "assignment before the release": (ConsumerGroup, "_next_assignment", assign_owned_partitions),
     "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
@@ -67,6 +75,7 @@ MUTANTS: Mutants = {
     "a zombie coordinator responds": (GroupCoordinatorShard, "_flush", respond_without_barrier),
     "no ownership check on a commit": (offsets, "_check_ownership", lambda *_: None),
     "state kept after a failed append": (GroupCoordinatorShard, "_unload", keep_state),
+    "release before the consumer stops": (GroupMembership, "_next_heartbeat", release_before_the_consumer),
     "release from an older epoch": (ConsumerGroup, "heartbeat", trust_outdated_owned),
     "heartbeats of a replaced stream": (MemberStreams, "is_stale", lambda *_: False),
 }

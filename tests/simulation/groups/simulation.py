@@ -55,6 +55,8 @@ class Simulation:
         """Runs both phases. A violation is reported in the result."""
         cluster, checker = self._cluster, self._checker
         problem = problem_of(cluster.trace, self._check_safety, self._check_liveness)
+        for consumer in self._consumers:
+            consumer.shut_down()
         return Result(
             simulation="groups",
             seed=self._seed,
@@ -104,7 +106,7 @@ class Simulation:
         cluster, state = self._cluster, self._checker.state
         if not cluster.coordinators[cluster.partition.leader].shard.is_loaded:
             return "the shard is not loaded"
-        active = [consumer for consumer in self._consumers if consumer.machine.error is None]  # Others are fenced.
+        active = [consumer for consumer in self._consumers if consumer.membership.error is None]  # Others are fenced.
         for group_id in sorted({consumer.group_id for consumer in active}):
             group = state.group_or_empty(group_id)
             expected = {consumer.member_id for consumer in active if consumer.group_id == group_id}
@@ -120,8 +122,8 @@ class Simulation:
         group = self._checker.state.groups[consumer.group_id]
         current = group.current[consumer.member_id]
         return (
-            consumer.machine.epoch == current.member_epoch
-            and consumer.machine.topics == set(group.members[consumer.member_id].topics)
+            consumer.membership.epoch == current.member_epoch
+            and consumer.membership.topics == set(group.members[consumer.member_id].topics)
             and consumer.owned == current.assigned.keys() == consumer.positions.keys()
             and None not in consumer.positions.values()
         )

@@ -1,0 +1,115 @@
+"""Runs the client's real group code without sockets. Connections carry message objects instead of bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rayqueue.client.commits import CommitManager
+from rayqueue.client.membership import GroupMembership
+from rayqueue.client.metadata import ClusterMetadata
+from rayqueue.client.network import Channel, NetworkClient
+from rayqueue.client.scheduler import Cancelled, Future, Scheduler
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout
+from rayqueue.protocol.controller import Endpoint
+
+# Receives a broker id (-1 for any broker), a request, and a callback for the response, an error, or None for a timeout.
+SendRequest = Callable[[int, Any, Callable[[Any], None]], None]
+
+
+class HeartbeatConnection:
+    """Replaces a `Connection` that carries heartbeats. The test completes `opened` and sets the two hooks.
+
+    Attributes:
+        transmit: Receives each heartbeat.
+        disconnect: Called when the connection closes.
+    """
+
+    def __init__(self, broker_id: int) -> None:
+        self.broker_id, self.address = broker_id, f"broker {broker_id}"
+        self.opened: Future[None] = Future()
+        self.closed = False
+        self.error: RayQueueError = BrokerNotAvailable("The connection was closed.")
+        self.transmit: Callable[[Any], None]
+        self.disconnect: Callable[[], None] = lambda: None
+        self._on_close: Callable[[], None] = lambda: None
+
+    def open_stream(self, _: Any, on_response: Callable[..., None]) -> int:
+        self._on_response = on_response
+        return 1
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        self._on_close = callback
+
+    def send(self, _: Any, request: Any, correlation_id: int) -> None:
+        self.transmit(request)
+
+    def receive(self, response: Any) -> None:
+        if not self.closed:
+            self._on_response(response, ())
+
+    def close(self, error: RayQueueError | None = None) -> None:
+        if not self.closed:
+            self.closed, self.error = True, error or self.error
+            self.opened.set_exception(self.error)
+            self.disconnect()
+            self._on_close()
+
+
+class MessageNetwork(NetworkClient):
+    """A network client that passes requests and new heartbeat connections to the test."""
+
+    def __init__(
+        self,
+        config: ConsumerConfig,
+        scheduler: Scheduler,
+        send_request: SendRequest,
+        connect: Callable[[HeartbeatConnection], None],
+        seed: int,
+    ) -> None:
+        super().__init__(config, scheduler, None, seed=seed)
+        self._send_request, self._connect = send_request, connect
+
+    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> Any:
+        connection = HeartbeatConnection(endpoint.broker_id)
+        self._connect(connection)
+        return connection
+
+    async def call(self, endpoint: Endpoint, api: Any, request: Any, timeout: float | None = None) -> Any:
+        outcome: Future[Any] = Future()
+        self._send_request(endpoint.broker_id, request, outcome.set_result)
+        if not await self.scheduler.wait(outcome, timeout) or outcome.result() is None:
+            raise RequestTimeout("The request timed out.")
+        if isinstance(outcome.result(), RayQueueError):
+            raise outcome.result()
+        return outcome.result()
+
+
+class GroupClient:
+    """The scheduler, the metadata cache, the membership and the commit manager of one consumer."""
+
+    def __init__(
+        self,
+        settings: dict[str, Any],
+        clock: Callable[[], float],
+        send_request: SendRequest,
+        connect: Callable[[HeartbeatConnection], None],
+        on_change: Callable[[], None],
+        seed: int = 0,
+    ) -> None:
+        config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
+        self.scheduler = Scheduler(clock)
+        self.metadata = ClusterMetadata(MessageNetwork(config, self.scheduler, send_request, connect, seed))
+        self.membership = GroupMembership(self.metadata, config, on_change)
+        self.commits = CommitManager(self.metadata, self.membership)
+
+    def run_due(self) -> None:
+        """Runs everything that is due. Unlike a driver, it raises the error of a failed background operation."""
+        while self.scheduler.delay() == 0:
+            tasks = list(self.scheduler.tasks)
+            self.scheduler.run_due()
+            for task in tasks:
+                if task.error is not None and not isinstance(task.error, RayQueueError | Cancelled):
+                    raise task.error
+        self.membership.validate()
