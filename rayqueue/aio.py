@@ -6,14 +6,42 @@ The clients run on the caller's event loop and have no threads of their own. Eve
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import inspect
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from functools import partial
+from types import TracebackType
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
 
 import pyarrow as pa
 
 from rayqueue.client.admin_core import AdminCore, admin_settings
-from rayqueue.client.arguments import PartitionLike, PartitionMap
+from rayqueue.client.arguments import (
+    PartitionLike,
+    PartitionMap,
+    column_names,
+    is_single_partition,
+    positive_int,
+    requested_offset,
+    split_arguments,
+    timeout_seconds,
+    topic_list,
+    topic_partition,
+    topic_partitions,
+)
+from rayqueue.client.consumer_core import (
+    ConsumerCore,
+    RebalanceCallback,
+    parse_callbacks,
+    parse_format,
+    parse_offsets,
+    parse_partitions,
+    parse_seek,
+    parse_stop_at,
+    parse_times,
+)
 from rayqueue.client.descriptions import (
     ClusterDescription,
     ConfigEntry,
@@ -24,13 +52,15 @@ from rayqueue.client.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
-from rayqueue.client.drivers import AsyncioDriver
+from rayqueue.client.drivers import AsyncioDriver, resolve
 from rayqueue.client.scheduler import Operation
-from rayqueue.config.clients import AdminConfig
-from rayqueue.errors import ClientClosed
-from rayqueue.types import TopicPartition
+from rayqueue.client.subscription_state import Subscription
+from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.errors import ClientClosed, RayQueueError
+from rayqueue.message import Message
+from rayqueue.types import TopicPartition, Watermarks
 
-__all__ = ["AdminClient"]
+__all__ = ["AdminClient", "Consumer"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -190,3 +220,356 @@ class AdminClient:
     async def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes some of a group's committed offsets. See `rayqueue.AdminClient.delete_group_offsets`."""
         await self._run(AdminCore.delete_group_offsets, group, partitions)
+
+
+class Consumer:
+    """Reads records from topics, like `rayqueue.Consumer`.
+
+    Cancelling a call never loses a record, because the position moves only when the call returns. One task at a time
+    may read records. Rebalance callbacks run on the event loop, and may be coroutine functions.
+
+    The consumer subscribes to `topics` when you enter its `async with` block, or otherwise in its first call.
+    `mapped.reads` is off by default, because reading a mapped file can block the loop on the disk.
+
+    Args:
+        *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
+            a dict of settings by their dotted Kafka names.
+        stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
+            loop started. With `None`, the loop waits for new records.
+        **settings: Consumer settings as keyword arguments.
+
+    Raises:
+        ConfigError: A setting is unknown, is invalid, or contradicts another setting.
+    """
+
+    def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
+        names, given = split_arguments(topics, settings)
+        self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
+        self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
+        self._callbacks: dict[str, RebalanceCallback | None] = {}
+        self._reading_task: asyncio.Task[Any] | None = None
+        self._callbacks_running = 0
+        self._closed: asyncio.Future[None] | None = None
+        self._driver = driver = AsyncioDriver(self._config)
+        self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground)
+        driver.manage(self, self._core.close_abandoned)
+        if names:
+            self._core.deferred_subscription = Subscription(names, self._config.exclude_internal_topics)
+
+    async def _run(self, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+        """Runs an operation that limits its own time, after the constructor's subscription."""
+        if self._core.deferred_subscription is not None:
+            await self._driver.run(self._core.start_deferred_subscription(None))
+        return await self._driver.run(method(*arguments))
+
+    async def _run_within(self, timeout: float | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+        return await self._driver.run(self._core.within(timeout_seconds(timeout), method, *arguments))
+
+    # Subscribing and assigning
+
+    async def subscribe(
+        self,
+        topics: Any,
+        on_assign: RebalanceCallback | None = None,
+        on_revoke: RebalanceCallback | None = None,
+        on_lost: RebalanceCallback | None = None,
+    ) -> None:
+        """Subscribes to topics. See `rayqueue.Consumer.subscribe`."""
+        subscription = Subscription(topic_list(topics), self._config.exclude_internal_topics)
+        callbacks = parse_callbacks(on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
+        self._core.check_open()
+        await self._driver.run(self._core.look_up_topics(subscription.names, everything=bool(subscription.patterns)))
+        if not self._core.is_member:
+            await self.unsubscribe()
+        self._callbacks = callbacks
+        await self._driver.run(self._core.subscribe(subscription))
+
+    def subscription(self) -> list[str]:
+        """Returns the subscribed topic names and regular expressions."""
+        self._driver.check_usable()
+        subscription = self._core.subscriptions.subscription or self._core.deferred_subscription
+        return [] if subscription is None else subscription.expressions()
+
+    async def unsubscribe(self) -> None:
+        """Stops reading all partitions, runs `on_revoke` and leaves the group."""
+        try:
+            await self._driver.run(self._core.revoke_all())
+            await self._run_callbacks(nested=True)
+        finally:
+            if not self._core.closing:
+                await self._driver.run(self._core.unsubscribe())
+
+    async def assign(self, partitions: Iterable[PartitionLike] | PartitionLike) -> None:
+        """Reads the given partitions. See `rayqueue.Consumer.assign`."""
+        wanted = topic_partitions(partitions)
+        with_offsets = [partition for partition in wanted if requested_offset(partition) is not None]
+        if self._callbacks_running:
+            for partition in with_offsets:
+                await self.seek(partition)
+            return
+        self._core.check_open()
+        await self._driver.run(self._core.check_assignable(wanted))
+        if self.subscription():
+            await self.unsubscribe()
+        await self._driver.run(self._core.assign(wanted))
+
+    async def unassign(self, partitions: Iterable[PartitionLike] | PartitionLike | None = None) -> None:
+        """Stops reading the given partitions. See `rayqueue.Consumer.unassign`."""
+        if partitions is None:
+            await self.unsubscribe()
+        else:
+            await self._run(self._core.unassign, topic_partitions(partitions))
+
+    def assignment(self) -> list[TopicPartition]:
+        """Returns the partitions that are assigned to this consumer, sorted."""
+        self._driver.check_usable()
+        return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
+
+    # Reading
+
+    async def poll(self, timeout: float | None = 1.0) -> Message | None:
+        """Returns the next record, or `None` after `timeout` seconds. See `rayqueue.Consumer.poll`."""
+        return await self._read(self._core.fetcher.take_message, timeout)
+
+    async def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+        """Returns a list of records as soon as at least one is available. See `rayqueue.Consumer.consume`."""
+        count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
+        return await self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
+
+    async def consume_arrow(
+        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+    ) -> pa.Table:
+        """Returns the available records as an Arrow table. See `rayqueue.Consumer.consume_arrow`."""
+        table = await self._read(self._core.table_taker(max_records, columns), timeout)
+        return self._core.empty_table(column_names(columns)) if table is None else table
+
+    def __aiter__(self) -> AsyncIterator[Message]:
+        """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
+        return self._iterate(self._core.fetcher.take_message, self._stop_at)
+
+    def iter_batches(
+        self,
+        format: Literal["arrow", "pandas"] = "arrow",
+        columns: Sequence[str] | None = None,
+        max_records: int | None = None,
+        stop_at: Literal["latest"] | PartitionMap[int] | None = None,
+    ) -> AsyncIterator[Any]:
+        """Yields non-empty tables or DataFrames for `async for`. See `rayqueue.Consumer.iter_batches`."""
+        take, convert = self._core.table_taker(max_records, columns), parse_format(format)
+        return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
+
+    def wakeup(self) -> None:
+        """Makes the current or the next call that waits for records raise `Wakeup`. Any thread may call it."""
+        self._core.wakeup()
+
+    async def _iterate(
+        self, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
+    ) -> AsyncIterator[T]:
+        self._core.check_open()
+        token = object()
+        try:
+            if stop_at is not None:
+                await self._run(self._core.set_ends, stop_at, token)
+            while not self._core.closing:
+                if (result := await self._read(take, None, stop_at is not None, convert)) is None:
+                    return
+                yield result
+        finally:
+            self._driver.submit(self._core.clear_ends(token))
+
+    async def _read(
+        self,
+        take: Callable[[], T | None],
+        timeout: float | None,
+        bounded: bool = False,
+        convert: Callable[[T], T] | None = None,
+    ) -> T | None:
+        """Waits for a result of `take`. Returns None after the timeout, after `close` or at the end of an iteration."""
+        core, driver, task = self._core, self._driver, asyncio.current_task()
+        scheduler, fetcher, membership = driver.scheduler, core.fetcher, core.membership
+        driver.bind()
+        core.check_open()
+        if timeout is not None and not (type(timeout) is float and timeout >= 0):
+            timeout = timeout_seconds(timeout)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        if self._reading_task not in (None, task) or (not fetcher.prepared_count and (fetcher.ready or timeout == 0)):
+            # This lets other tasks run during a long loop over buffered records, and lets a cancelled read finish.
+            await asyncio.sleep(0)
+        outer_task = self._reading_task
+        if outer_task not in (None, task):
+            raise RayQueueError("Another task is reading from this consumer. Create one consumer for each task.")
+        core.subscriptions.returned = {}
+        try:
+            self._reading_task = task
+            if membership is not None:
+                membership.polling = membership.polled = True
+            if core.deferred_subscription and not await driver.run(core.start_deferred_subscription(timeout)):
+                return None
+            while not core.closing:
+                if core.needs_attention or scheduler.busy:
+                    await self._run_callbacks(nested=outer_task is not None)
+                    core.subscriptions.returned = {}
+                with driver.lock:
+                    scheduler.busy = True
+                    result = None if core.closing else take()
+                    scheduler.busy = False
+                if result is not None:
+                    return result if convert is None else await asyncio.to_thread(convert, result)
+                if bounded and core.all_partitions_at_end() and await driver.run(core.iteration_finished()):
+                    return None
+                if (remaining := deadline - time.monotonic()) <= 0:
+                    return None
+                if outer_task is not None or not core.needs_attention:
+                    await driver.wait_foreground(remaining)
+            return None
+        except BaseException as error:
+            core.undelivered = core.subscriptions.returned
+            with driver.lock:
+                core.restore_undelivered()
+            if isinstance(error, ClientClosed) and core.closing:
+                return None
+            raise
+        finally:
+            self._reading_task = outer_task
+            if membership is not None:
+                membership.polling = False
+
+    async def _run_callbacks(self, nested: bool) -> None:
+        """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
+        while (rebalance := await self._driver.run(self._core.next_rebalance(nested))) is not None:
+            callback, rebalance.started = self._callbacks.get(rebalance.callback), True
+            self._callbacks_running += 1
+            try:
+                if callback is not None and inspect.isawaitable(outcome := callback(self, rebalance.partitions)):
+                    await outcome
+            finally:
+                self._callbacks_running -= 1
+                self._driver.submit(self._core.finish_rebalance(rebalance))
+            if self._driver.scheduler.stopped:
+                return
+
+    # Positions
+
+    async def seek(self, partition: PartitionLike, offset: int | None = None) -> None:
+        """Sets the offset of the next record to return from a partition. See `rayqueue.Consumer.seek`."""
+        await self._run(self._core.seek, *parse_seek(partition, offset))
+
+    async def seek_to_beginning(self, *partitions: Any) -> None:
+        """Seeks to the first available record of the given partitions, or of all assigned partitions."""
+        await self._run(self._core.seek, parse_partitions(partitions), "earliest")
+
+    async def seek_to_end(self, *partitions: Any) -> None:
+        """Seeks to the current end of the given partitions, or of all assigned partitions."""
+        await self._run(self._core.seek, parse_partitions(partitions), "latest")
+
+    def pause(self, *partitions: Any) -> None:
+        """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
+        self._set_paused(partitions, True)
+
+    def resume(self, *partitions: Any) -> None:
+        """Resumes the given paused partitions, or all of them."""
+        self._set_paused(partitions, False)
+
+    def _set_paused(self, partitions: tuple[Any, ...], paused: bool) -> None:
+        self._driver.check_usable()
+        with self._driver.lock:
+            self._core.set_paused_now(parse_partitions(partitions), paused)
+
+    def paused(self) -> list[TopicPartition]:
+        """Returns the paused partitions, sorted."""
+        self._driver.check_usable()
+        return self._core.paused()
+
+    async def position(self, partition: PartitionLike, timeout: float | None = None) -> int:
+        """Returns the offset of the next record from a partition. See `rayqueue.Consumer.position`."""
+        return await self._run_within(timeout, self._core.position, topic_partition(partition))
+
+    async def get_watermark_offsets(self, partition: PartitionLike, timeout: float | None = None) -> Watermarks:
+        """Returns the log start offset and the high watermark. See `rayqueue.Consumer.get_watermark_offsets`."""
+        return await self._run_within(timeout, self._core.watermarks, topic_partition(partition))
+
+    async def offsets_for_times(
+        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
+    ) -> Any:
+        """Finds the first record at or after a time in each partition. See `rayqueue.Consumer.offsets_for_times`."""
+        as_dict = isinstance(times, Mapping)
+        return await self._run_within(timeout, self._core.offsets_for_times, parse_times(times), as_dict)
+
+    async def lag(self) -> dict[TopicPartition, int]:
+        """Returns the number of records between the position and the high watermark of each assigned partition."""
+        return await self._run_within(None, self._core.lag)
+
+    # Commits
+
+    async def commit(self, message: Message | None = None, offsets: Any = None, asynchronous: bool = False) -> Any:
+        """Commits offsets for the group. See `rayqueue.Consumer.commit`.
+
+        With `asynchronous=True`, the call returns an `asyncio.Future` without waiting for the coordinator.
+        """
+        given = parse_offsets(message, offsets)
+        loop = self._driver.bind()
+        with self._driver.lock:
+            commit = self._core.prepare_commit(given)
+        if not asynchronous:
+            return await self._driver.run(self._core.commit(commit))
+        future: asyncio.Future[None] = loop.create_future()
+        self._driver.start(self._core.commit(commit), partial(resolve, future))
+        return future
+
+    def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
+        """Marks records as processed. Any thread may call it. See `rayqueue.Consumer.store_offsets`."""
+        given = parse_offsets(message, offsets)
+        self._driver.check_usable()
+        with self._driver.lock:
+            self._core.store_offsets(given)
+
+    async def committed(
+        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: float | None = None
+    ) -> Any:
+        """Returns the group's committed offsets. See `rayqueue.Consumer.committed`."""
+        self._core.require_group("committed")
+        wanted = None if partitions is None else topic_partitions(partitions)
+        found = await self._run_within(timeout, self._core.committed, wanted)
+        return found[0].offset if partitions is not None and is_single_partition(partitions) else found
+
+    # Closing
+
+    async def close(self, timeout: float | None = None, commit: bool = True) -> None:
+        """Runs `on_revoke`, commits, leaves the group and disconnects. See `rayqueue.Consumer.close`.
+
+        If you cancel the call, the consumer continues to close in the background.
+        """
+        seconds, core, driver = timeout_seconds(timeout), self._core, self._driver
+        if driver.forked or core.closing:
+            return
+        closed = self._closed = driver.bind().create_future()
+        core.begin_close()
+        try:
+            await driver.run(core.revoke_all())
+            await self._run_callbacks(nested=True)
+        finally:
+            driver.start(core.close(seconds, commit), partial(resolve, closed))
+        await asyncio.shield(closed)
+
+    async def __aenter__(self) -> Consumer:
+        try:
+            await self._driver.run(self._core.start_deferred_subscription(None))
+        except BaseException:
+            self._driver.abandon()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is not None:
+            self._driver.submit(self._core.rewind_unprocessed())
+        await self.close()
+        if self._closed is not None:  # Another task may have begun to close the consumer.
+            await asyncio.shield(self._closed)
+
+    def __repr__(self) -> str:
+        return f"aio.Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")

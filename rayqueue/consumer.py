@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import concurrent.futures
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, overload
 
 import pyarrow as pa
 
@@ -13,34 +19,42 @@ from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
     column_names,
+    is_single_partition,
     positive_int,
     requested_offset,
     split_arguments,
     timeout_seconds,
     topic_list,
+    topic_partition,
     topic_partitions,
 )
-from rayqueue.client.cluster_client import ClusterClient
-from rayqueue.client.consumer.assignment import Assignment, Callback, stops
-from rayqueue.client.consumer.core.fetcher import COMMITTED
-from rayqueue.client.consumer.core.subscription import Subscription
-from rayqueue.client.consumer.dataframes import frame_of
-from rayqueue.client.consumer.engine import Engine
-from rayqueue.client.consumer.guard import Guard
-from rayqueue.client.consumer.positions import OffsetAndTimestamp
-from rayqueue.client.consumer.reader import Reader
-from rayqueue.client.groups.assignment import GroupAssignment
-from rayqueue.client.groups.commits import Commits
-from rayqueue.client.groups.membership import Membership
+from rayqueue.client.consumer_core import (
+    ConsumerCore,
+    RebalanceCallback,
+    parse_callbacks,
+    parse_format,
+    parse_offsets,
+    parse_partitions,
+    parse_seek,
+    parse_stop_at,
+    parse_times,
+)
+from rayqueue.client.drivers import BlockingDriver
+from rayqueue.client.scheduler import Operation
+from rayqueue.client.subscription_state import Subscription
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import ConfigError
+from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
 from rayqueue.message import Message
-from rayqueue.types import TopicPartition
+from rayqueue.types import OffsetAndTimestamp, TopicPartition, Watermarks
 
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
+T = TypeVar("T")
 
-class Consumer(Commits):
+_CALLBACK_WAIT_S = 0.005
+
+
+class Consumer:
     """Reads records from topics, as messages or as Arrow tables.
 
     The consumer returns the records of each partition in offset order. Without a `group.id`, it reads all partitions of
@@ -48,7 +62,8 @@ class Consumer(Commits):
     group's committed offsets (KIP-848). A background thread sends the heartbeats, so a slow consumer is not removed
     from its group.
 
-    A consumer is not thread-safe. Use it in a `with` block or call `close`.
+    Only one thread at a time may read records. `commit`, `store_offsets`, `wakeup` and `close` are safe in any thread,
+    in callbacks and in signal handlers. Use the consumer in a `with` block or call `close`.
 
     Args:
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
@@ -62,44 +77,38 @@ class Consumer(Commits):
         UnknownTopicOrPartition: A topic does not exist.
     """
 
+    _watermarks_only = False
+
     def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
         names, given = split_arguments(topics, settings)
-        if stop_at not in (None, "latest"):
-            raise ConfigError(
-                f"stop_at must be None or 'latest', not {stop_at!r}. To stop at specific offsets, use iter_batches."
-            )
+        self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
         self._config = ConsumerConfig.parse(given)
-        self._stop_at = stop_at
-        self._guard = Guard()
-        client = ClusterClient(self._config)
-        self._engine = Engine(client, self._config)
-        self._machine = self._engine.machine
-        self._membership = None if self._config.group_id is None else Membership(self._engine)
-        owner = weakref.ref(self)
-        self._assignment: Assignment = (
-            Assignment(self._engine, owner)
-            if self._membership is None
-            else GroupAssignment(self._engine, owner, self._membership)
-        )
-        self._reader = Reader(self._engine, self._assignment)
-        self._timeout_s = self._config.request_timeout_ms / 1000
-        # The connections are closed even if the application never closes the consumer.
-        self._finalize = weakref.finalize(self, _end, self._membership, self._engine)
-        if names:
-            try:
+        self._callbacks: dict[str, RebalanceCallback | None] = {}
+        self._reading_thread: int | None = None
+        self._callback_thread: int | None = None
+        self._commit_callbacks = concurrent.futures.ThreadPoolExecutor(1, "rayqueue-callbacks")
+        self._driver = driver = BlockingDriver(self._config, "rayqueue-consumer")
+        try:
+            self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground, self._watermarks_only)
+            driver.manage(self, self._core.close_abandoned)
+            if names:
                 self.subscribe(names)
-            except BaseException:
-                self.close()
-                raise
+        except BaseException:
+            driver.close()
+            raise
 
-    # --- what to read ------------------------------------------------------------------------------------------
+    def _run(self, timeout: float | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+        """Runs an operation within the user's timeout, or within `request.timeout.ms`."""
+        return self._driver.run(self._core.within(timeout_seconds(timeout), method, *arguments))
+
+    # Subscribing and assigning
 
     def subscribe(
         self,
         topics: Any,
-        on_assign: Callback | None = None,
-        on_revoke: Callback | None = None,
-        on_lost: Callback | None = None,
+        on_assign: RebalanceCallback | None = None,
+        on_revoke: RebalanceCallback | None = None,
+        on_lost: RebalanceCallback | None = None,
     ) -> None:
         """Subscribes to topics, replacing the previous subscription or assignment.
 
@@ -114,32 +123,37 @@ class Consumer(Commits):
 
         Args:
             topics: A topic name, a regular expression that starts with `^`, or a list of these.
-            on_assign: Called when partitions are added. It may call `seek`.
-            on_revoke: Called before partitions are removed. It may still commit offsets for them.
+            on_assign: Called when partitions are added. It may call `seek` or `commit` to choose the start offsets.
+            on_revoke: Called before partitions are removed. An offset that it commits for them is final.
             on_lost: Called when partitions were removed without notice, because the session expired or the topic was
                 deleted. It cannot commit offsets for them. The default is `on_revoke`.
 
         Raises:
             UnknownTopicOrPartition: A named topic does not exist. A regular expression may match no topic.
         """
-        with self._guard:
-            self._reader.let_go()
-            callbacks = {"on_assign": on_assign, "on_revoke": on_revoke, "on_lost": on_lost}
-            self._assignment.subscribe(Subscription(topic_list(topics)), callbacks)
-            self._fix_latest()
+        subscription = Subscription(topic_list(topics), self._config.exclude_internal_topics)
+        callbacks = parse_callbacks(on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
+        self._core.check_open()
+        self._driver.run(self._core.look_up_topics(subscription.names, everything=bool(subscription.patterns)))
+        if not self._core.is_member:
+            self.unsubscribe()
+        self._callbacks = callbacks
+        self._driver.run(self._core.subscribe(subscription))
 
     def subscription(self) -> list[str]:
         """Returns the subscribed topic names and regular expressions."""
-        with self._guard:
-            found = self._assignment.subscription
-            return [] if found is None else [*found.names, *(pattern.pattern for pattern in found.patterns)]
+        self._driver.check_usable()
+        subscription = self._core.subscriptions.subscription
+        return [] if subscription is None else subscription.expressions()
 
     def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later."""
-        with self._guard:
-            self._reader.let_go()
-            self._assignment.clear()
-            self._engine.perform()
+        try:
+            self._driver.run(self._core.revoke_all())
+            self._run_callbacks(nested=True)
+        finally:
+            if not self._core.closing:
+                self._driver.run(self._core.unsubscribe())
 
     def assign(self, partitions: Iterable[PartitionLike] | PartitionLike) -> None:
         """Reads the given partitions, replacing the previous subscription or assignment.
@@ -157,16 +171,17 @@ class Consumer(Commits):
             UnknownTopicOrPartition: A topic or partition does not exist.
             BrokerNotAvailable: The metadata of a new topic could not be fetched within `request.timeout.ms`.
         """
-        with self._guard:
-            wanted = topic_partitions(partitions)
-            if self._assignment.telling:
-                for tp in wanted:
-                    if requested_offset(tp) is not None:
-                        self.seek(tp)
-                return
-            self._reader.let_go()
-            self._assignment.assign(wanted)
-            self._fix_latest(*([COMMITTED] if self._config.auto_offset_reset == "latest" else []))
+        wanted = topic_partitions(partitions)
+        with_offsets = [partition for partition in wanted if requested_offset(partition) is not None]
+        if self._callback_thread == threading.get_ident():
+            for partition in with_offsets:
+                self.seek(partition)
+            return
+        self._core.check_open()
+        self._driver.run(self._core.check_assignable(wanted))
+        if self._core.subscriptions.subscription is not None:
+            self.unsubscribe()
+        self._driver.run(self._core.assign(wanted))
 
     def unassign(self, partitions: Iterable[PartitionLike] | PartitionLike | None = None) -> None:
         """Stops reading the given partitions. Without an argument, it is the same as `unsubscribe`.
@@ -174,20 +189,17 @@ class Consumer(Commits):
         Raises:
             ConfigError: Partitions were given, but the group manages this consumer's assignment.
         """
-        with self._guard:
-            self._reader.let_go()
-            if partitions is None:
-                self._assignment.clear()
-            else:
-                self._assignment.unassign([cursor.key for cursor in self._cursors((partitions,))])
-            self._engine.perform()
+        if partitions is None:
+            self.unsubscribe()
+        else:
+            self._driver.run(self._core.unassign(topic_partitions(partitions)))
 
     def assignment(self) -> list[TopicPartition]:
         """Returns the partitions that are assigned to this consumer, sorted."""
-        with self._guard:
-            return [TopicPartition(*key) for key in sorted(self._machine.cursors)]
+        self._driver.check_usable()
+        return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
 
-    # --- reading -----------------------------------------------------------------------------------------------
+    # Reading
 
     def poll(self, timeout: float | None = 1.0) -> Message | None:
         """Returns the next record, or `None` if no record arrives within the timeout.
@@ -206,16 +218,9 @@ class Consumer(Commits):
             UnknownTopicOrPartition: A topic was deleted.
             FencedInstance: Another consumer joined with the same `group.instance.id`.
             GroupMaxSizeReached: The group already has `group.max.size` members.
+            Wakeup: `wakeup` was called.
         """
-        guard = self._guard
-        if not guard.acquire(False):
-            raise guard.busy()
-        try:
-            if guard.shut:
-                raise guard.refusal()
-            return self._reader.poll(timeout)
-        finally:
-            guard.release()
+        return self._read(self._core.fetcher.take_message, timeout)
 
     def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available.
@@ -229,11 +234,8 @@ class Consumer(Commits):
         Returns:
             The records. The list is empty if the timeout expired.
         """
-        with self._guard:
-            count = (
-                self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
-            )
-            return self._reader.consume(count, timeout_seconds(timeout))
+        count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
+        return self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
 
     def consume_arrow(
         self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
@@ -257,23 +259,17 @@ class Consumer(Commits):
         Raises:
             SchemaMismatch: The topic does not have one of the requested columns.
         """
-        with self._guard:
-            count = None if max_records is None else positive_int(max_records, "max_records")
-            return self._reader.table(count, timeout_seconds(timeout), column_names(columns))
+        table = self._read(self._core.table_taker(max_records, columns), timeout)
+        return self._core.empty_table(column_names(columns)) if table is None else table
 
     def __iter__(self) -> Iterator[Message]:
-        """Yields records from the current position. The loop ends only if the consumer has `stop_at="latest"`."""
-        with self._guard:
-            until = self._freeze(self._stop_at)
-        try:
-            yield from self._reader.messages(self._config.max_poll_records, until, self._guard)
-        finally:
-            self._thaw(until is not None)
+        """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
+        return self._iterate(self._core.fetcher.take_message, self._stop_at)
 
-    if not TYPE_CHECKING:  # a type checker says so by itself
+    if not TYPE_CHECKING:  # A type checker reports the mistake without this method.
 
         def __aiter__(self) -> NoReturn:
-            raise TypeError("rayqueue has no asyncio client yet. Run the consumer loop in its own thread.")
+            raise TypeError("rayqueue.Consumer blocks. Use rayqueue.aio.Consumer with `async for`.")
 
     def iter_batches(
         self,
@@ -292,68 +288,359 @@ class Consumer(Commits):
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
                 assigned partition.
         """
-        if format not in ("arrow", "pandas"):
-            raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
-        wanted = column_names(columns)
-        count = None if max_records is None else positive_int(max_records, "max_records")
-        return self._batches(format, wanted, count, stop_at or self._stop_at)
+        take, convert = self._core.table_taker(max_records, columns), parse_format(format)
+        return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
-    def _batches(self, format: str, columns: tuple[str, ...] | None, count: int | None, stop: Any) -> Iterator[Any]:
-        with self._guard:
-            until = self._freeze(stop)
-        try:
-            while True:
-                with self._guard:
-                    table = self._reader.table(count, None, columns, until)
-                if not table.num_rows:
+    def wakeup(self) -> None:
+        """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it.
+
+        Use it to stop a consumer loop from another thread or from a signal handler. The consumer remains usable.
+        """
+        self._core.wakeup()
+
+    def _iterate(
+        self, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
+    ) -> Iterator[T]:
+        self._core.check_open()
+        with self._stopping_at(stop_at):
+            while not self._core.closing:
+                if (result := self._read(take, None, stop_at is not None, convert)) is None:
                     return
-                yield table if format == "arrow" else self._frame_of(table)
-        finally:
-            self._thaw(until is not None)
+                yield result
 
-    def _frame_of(self, table: pa.Table) -> Any:
-        """Converts a table to a DataFrame. If that fails, it rewinds the consumer so that no record is skipped."""
+    @contextmanager
+    def _stopping_at(self, stop_at: Any) -> Iterator[None]:
+        """Limits the partitions for the duration of an iteration. None sets no limits."""
+        core, driver, token = self._core, self._driver, object()
         try:
-            return frame_of(table)
-        except Exception:
-            with self._guard:
-                self._reader.take_back()
+            if stop_at is not None:
+                driver.run(core.set_ends(stop_at, token))
+            yield
+        finally:
+            # The garbage collector can finalize an abandoned iterator at any time, also inside the consumer.
+            if stop_at is not None and driver.can_wait and not driver.forked:
+                with suppress(ClientClosed):
+                    driver.run(core.clear_ends(token))
+            elif stop_at is not None:
+                driver.submit(core.clear_ends(token))
+
+    def _read(
+        self,
+        take: Callable[[], T | None],
+        timeout: float | None,
+        bounded: bool = False,
+        convert: Callable[[T], T] | None = None,
+    ) -> T | None:
+        """Waits for a result of `take`. Returns None after the timeout, after `close`, or at the end of an iteration.
+
+        This is the record path. It reads the sockets and decodes the records on the caller's thread. If an exception
+        keeps a result from reaching the application, the positions move back before it.
+        """
+        core, driver, thread = self._core, self._driver, threading.get_ident()
+        scheduler, fetcher, membership = driver.scheduler, core.fetcher, core.membership
+        outer_thread = self._reading_thread
+        if outer_thread is not None and not outer_thread == thread == self._callback_thread:
+            raise RayQueueError("Another call is reading from this consumer. Create one consumer for each thread.")
+        if core.closing or driver.forked:
+            driver.check_usable()
+            core.check_open()
+        if timeout is not None and not (type(timeout) is float and timeout >= 0):
+            timeout = timeout_seconds(timeout)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        core.subscriptions.returned = {}
+        try:
+            self._reading_thread = thread
+            if membership is not None:
+                membership.polling = membership.polled = True
+            wait, interrupted = not (fetcher.ready or bounded), False
+            while True:
+                if core.needs_attention or interrupted:
+                    self._run_callbacks(nested=self._callback_thread == thread)
+                    core.subscriptions.returned, wait = {}, False
+                if core.closing:
+                    return None
+                events: Sequence[Any] = ()
+                if not fetcher.prepared_count:
+                    events = driver.wait_foreground(deadline - time.monotonic() if wait else 0.0)
+                with driver.lock:
+                    if interrupted := scheduler.busy:
+                        continue  # The I/O thread recovers before it runs the next operation.
+                    scheduler.busy = True
+                    for key, _ in events:
+                        key.data.read()
+                    result = None if core.closing else take()
+                    scheduler.busy = False
+                if result is not None:
+                    return result if convert is None else convert(result)
+                if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
+                    return None
+                if time.monotonic() >= deadline and not (core.needs_attention and wait):
+                    return None
+                wait = True
+        except BaseException as error:
+            core.undelivered = core.subscriptions.returned
+            with driver.lock:
+                core.restore_undelivered()
+            scheduler.wake()
+            if isinstance(error, ClientClosed) and core.closing:
+                return None
             raise
+        finally:
+            self._reading_thread = outer_thread
+            if membership is not None:
+                membership.polling = False
 
-    def _freeze(self, stop_at: str | PartitionMap[int] | None) -> Any:
-        if stop_at is None:
-            return None
-        if isinstance(stop_at, Mapping):
-            ends_of = stops(stop_at)
-        elif stop_at == "latest":
-            ends_of = self._ends
-        else:
-            raise ConfigError(f"stop_at must be None, 'latest' or a dict from partition to offset, not {stop_at!r}.")
-        self._reader.let_go()
-        return self._assignment.freeze(ends_of)
+    def _run_callbacks(self, nested: bool) -> None:
+        """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
+        outer = self._callback_thread
+        while (rebalance := self._driver.run(self._core.next_rebalance(nested))) is not None:
+            callback, partitions = self._callbacks.get(rebalance.callback), rebalance.partitions
+            try:
+                self._callback_thread, rebalance.started = threading.get_ident(), True
+                if callback is not None:
+                    callback(self, partitions)
+            finally:
+                self._callback_thread = outer
+                with suppress(ClientClosed):  # The callback has closed the consumer.
+                    self._driver.run(self._core.finish_rebalance(rebalance))
+            if self._driver.scheduler.stopped:
+                return
 
-    def _thaw(self, frozen: bool) -> None:
-        if frozen and not self._guard.closed:
-            self._reader.let_go()
-            self._assignment.thaw()
+    # Positions
 
-    # --- the end -----------------------------------------------------------------------------------------------
+    def seek(self, partition: PartitionLike, offset: int | None = None) -> None:
+        """Sets the offset of the next record to return from a partition, and clears any error on that partition.
 
-    def close(self) -> None:
-        """Commits the positions if `enable.auto.commit` is set, runs `on_revoke`, leaves the group and disconnects.
+        If the offset is outside the log, the next read follows `auto.offset.reset`.
+
+        Args:
+            partition: An assigned partition.
+            offset: An offset, `OFFSET_BEGINNING` or `OFFSET_END`. The default is `partition.offset`.
+
+        Raises:
+            UnknownTopicOrPartition: The partition is not assigned to this consumer.
+            OffsetOutOfRange: The offset is negative and is not one of the two constants.
+        """
+        self._driver.run(self._core.seek(*parse_seek(partition, offset)))
+
+    def seek_to_beginning(self, *partitions: Any) -> None:
+        """Seeks to the first available record of the given partitions, or of all assigned partitions."""
+        self._driver.run(self._core.seek(parse_partitions(partitions), "earliest"))
+
+    def seek_to_end(self, *partitions: Any) -> None:
+        """Seeks to the current end of the given partitions, or of all assigned partitions."""
+        self._driver.run(self._core.seek(parse_partitions(partitions), "latest"))
+
+    def pause(self, *partitions: Any) -> None:
+        """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
+        self._driver.run(self._core.set_paused(parse_partitions(partitions), True))
+
+    def resume(self, *partitions: Any) -> None:
+        """Resumes the given paused partitions, or all of them."""
+        self._driver.run(self._core.set_paused(parse_partitions(partitions), False))
+
+    def paused(self) -> list[TopicPartition]:
+        """Returns the paused partitions, sorted."""
+        self._driver.check_usable()
+        return self._core.paused()
+
+    def position(self, partition: PartitionLike, timeout: float | None = None) -> int:
+        """Returns the offset of the next record that the consumer will return from a partition.
+
+        Args:
+            partition: An assigned partition.
+            timeout: The maximum time to wait if the position must be looked up, in seconds. The default is
+                `request.timeout.ms`.
+
+        Raises:
+            UnknownTopicOrPartition: The partition is not assigned to this consumer.
+            RequestTimeout: The timeout expired.
+            OffsetOutOfRange: The partition has no position, and `auto.offset.reset` is `none`.
+        """
+        target = topic_partition(partition)
+        self._driver.check_usable()
+        known = self._core.subscriptions.get(target).position
+        return self._run(timeout, self._core.position, target) if known is None else known
+
+    def get_watermark_offsets(self, partition: PartitionLike, timeout: float | None = None) -> Watermarks:
+        """Returns the log start offset and the high watermark of a partition.
+
+        Args:
+            partition: Any partition. It does not have to be assigned.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
+
+        Raises:
+            UnknownTopicOrPartition: The topic or the partition does not exist.
+        """
+        return self._run(timeout, self._core.watermarks, topic_partition(partition))
+
+    @overload
+    def offsets_for_times(
+        self, times: PartitionMap[int | datetime], timeout: float | None = None
+    ) -> dict[TopicPartition, OffsetAndTimestamp | None]: ...
+
+    @overload
+    def offsets_for_times(
+        self, times: Sequence[TopicPartition], timeout: float | None = None
+    ) -> list[TopicPartition]: ...
+
+    def offsets_for_times(
+        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
+    ) -> Any:
+        """Finds the first record at or after a given time in each partition (KIP-79).
+
+        Args:
+            times: A dict from partition to time, or a list of `TopicPartition` objects with the time in `offset`. A
+                time is in milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
+
+        Returns:
+            For a dict, a dict from `TopicPartition` to `OffsetAndTimestamp`, with `None` if all records are older. For
+                a list, a list of `TopicPartition` objects for `seek`, with `OFFSET_END` if all records are older.
+        """
+        return self._run(timeout, self._core.offsets_for_times, parse_times(times), isinstance(times, Mapping))
+
+    def lag(self) -> dict[TopicPartition, int]:
+        """Returns the number of records between the position and the high watermark of each assigned partition."""
+        return self._run(None, self._core.lag)
+
+    # Commits
+
+    @overload
+    def commit(
+        self, message: Message | None = None, offsets: Any = None, asynchronous: Literal[False] = False
+    ) -> list[TopicPartition]: ...
+
+    @overload
+    def commit(
+        self, message: Message | None = None, offsets: Any = None, *, asynchronous: Literal[True]
+    ) -> concurrent.futures.Future[None]: ...
+
+    def commit(
+        self, message: Message | None = None, offsets: Any = None, asynchronous: bool = False
+    ) -> list[TopicPartition] | concurrent.futures.Future[None]:
+        """Commits offsets for the group. Without arguments, it commits the current positions or the stored offsets.
+
+        A committed offset is the offset of the next record to read. Commits take effect in the order of the calls. If
+        the group coordinator is unavailable, the call retries for up to `request.timeout.ms`.
+
+        Args:
+            message: Commits the offset after this message, for its partition only.
+            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets and optional
+                `metadata`.
+            asynchronous: Whether to return without waiting. The consumer still waits for the commit before it closes or
+                gives up the partition.
+
+        Returns:
+            The committed offsets. With `asynchronous=True`, a `concurrent.futures.Future` that raises any error.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`, or both `message` and `offsets` were given.
+            PartitionNotOwned: A partition is no longer assigned to this member. Its new owner reads the uncommitted
+                records again.
+            UnknownMember: The consumer was removed from the group. The next `poll` rejoins it.
+            GroupCoordinatorNotAvailable: The group had no coordinator until the timeout. You can retry.
+            BrokerNotAvailable: No broker could be reached until the timeout. You can retry.
+            RequestTimeout: The coordinator did not respond in time. You can retry.
+        """
+        given = parse_offsets(message, offsets)
+        self._driver.check_usable()
+        with self._driver.lock:
+            commit = self._core.prepare_commit(given)
+        if not asynchronous and self._driver.can_wait:
+            return self._driver.run(self._core.commit(commit))
+        future = _CommitFuture(self._commit_callbacks)
+        self._driver.start(self._core.commit(commit), future.complete)
+        if not asynchronous:
+            raise RequestTimeout(
+                "The commit was queued, but it cannot be confirmed, because a signal handler or a finalizer made the "
+                "call while its thread was inside this consumer."
+            )
+        return future
+
+    def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
+        """Marks records as processed, so that the next automatic commit or `commit()` includes them.
+
+        Use it with `enable.auto.offset.store=False` if you process records after you have asked for more, for example
+        in other threads. The call does not wait for the network.
+
+        Args:
+            message: Stores the offset after this message, for its partition only.
+            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`, or `enable.auto.offset.store` is not false.
+            PartitionNotOwned: A partition is no longer assigned to this consumer.
+        """
+        given = parse_offsets(message, offsets)
+        self._driver.check_usable()
+        with self._driver.lock:
+            self._core.store_offsets(given)
+
+    @overload
+    def committed(self, partitions: PartitionLike, timeout: float | None = None) -> int | None: ...
+
+    @overload
+    def committed(
+        self, partitions: Iterable[PartitionLike] | None = None, timeout: float | None = None
+    ) -> list[TopicPartition]: ...
+
+    def committed(
+        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: float | None = None
+    ) -> Any:
+        """Returns the group's committed offsets.
+
+        Args:
+            partitions: One partition or a list of partitions. The default is the current assignment.
+            timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.
+
+        Returns:
+            For one partition, its offset. Otherwise a list of `TopicPartition` objects with `offset`, `metadata` and
+                `leader_epoch`. The offset is `None` if the group has not committed one.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`.
+            UnknownTopicOrPartition: A topic does not exist.
+            RayQueueError: The group coordinator could not be reached in time. The error is `retriable`.
+        """
+        self._core.require_group("committed")
+        found = self._run(timeout, self._core.committed, None if partitions is None else topic_partitions(partitions))
+        return found[0].offset if partitions is not None and is_single_partition(partitions) else found
+
+    # Closing
+
+    def close(self, timeout: float | None = None, commit: bool = True) -> None:
+        """Runs `on_revoke`, commits the positions if `enable.auto.commit` is set, leaves the group and disconnects.
+
+        A call that is waiting for records in another thread returns no records, and a loop over the consumer ends.
+        Further calls to `close` have no effect.
 
         If a `with` block ends with an exception, the records from the last call are not committed, so the group
-        processes them again. Further calls to `close` have no effect.
+        processes them again.
+
+        Args:
+            timeout: The maximum time to wait for the group coordinator, in seconds. By default, the final commit can
+                take `request.timeout.ms`, and leaving the group can take three seconds.
+            commit: Whether to make the final automatic commit. Commits that are already pending are always sent.
         """
-        if self._guard.closed:
+        seconds = timeout_seconds(timeout)
+        core, driver = self._core, self._driver
+        if driver.forked or not core.begin_close():
             return
-        with self._guard:
-            try:
-                self._reader.let_go()
-                self._assignment.clear()
-            finally:
-                self._guard.close()
-                self._finalize()
+        if not driver.can_wait:  # The I/O thread closes the consumer when the interrupted call has ended.
+            driver.submit(core.close(seconds, commit))
+            return
+        deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
+        try:
+            while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
+                time.sleep(_CALLBACK_WAIT_S)
+            driver.run(core.revoke_all())
+            self._run_callbacks(nested=True)
+        finally:
+            remaining = None if seconds is None else max(0.0, deadline - time.monotonic())
+            driver.submit(core.close(remaining, commit))
+        driver.join(None if remaining is None else remaining + 1.0)
+        self._commit_callbacks.shutdown(wait=False)
 
     def __enter__(self) -> Consumer:
         return self
@@ -361,26 +648,39 @@ class Consumer(Commits):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None and self._membership is not None and not self._guard.shut:
-            # The records handed out last were not processed: unless the user has committed them, they are read again.
-            with self._guard:
-                self._reader.take_back()
+        if kind is not None:
+            self._driver.submit(self._core.rewind_unprocessed())
         self.close()
+        # Another thread or a signal handler may have begun to close the consumer.
+        self._driver.join(2 * self._driver.network.request_timeout)
 
     def __repr__(self) -> str:
-        state = "closed" if self._guard.closed else f"{len(self._machine.cursors)} partitions"
-        group = "" if self._membership is None or self._guard.closed else f", {self._membership.describe()}"
-        return f"Consumer({self._config.bootstrap_servers!r}, {state}{group})"
+        return f"Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
 
 
-def _end(membership: Membership | None, engine: Engine) -> None:
-    if engine.client.is_forked:
-        return  # its sockets are the parent's too: to shut them down would cut off the parent
-    try:
-        if membership is not None:
-            membership.close()
-    finally:
-        engine.close()
+class _CommitFuture(concurrent.futures.Future[None]):
+    """The outcome of an asynchronous commit. Its callbacks run outside the I/O thread, so they may use the consumer."""
+
+    def __init__(self, executor: concurrent.futures.Executor) -> None:
+        super().__init__()
+        self._executor = executor
+        self.set_running_or_notify_cancel()  # A queued commit cannot be cancelled.
+
+    def complete(self, error: BaseException | None) -> None:
+        if error is None:
+            self.set_result(None)
+        else:
+            self.set_exception(error)
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        super().add_done_callback(fn if self.done() else partial(self._run_on_executor, fn))
+
+    def _run_on_executor(self, callback: Callable[[Any], object], _: object) -> None:
+        try:
+            # The future is done, so the base class calls the callback immediately and logs its exceptions.
+            self._executor.submit(super().add_done_callback, callback)
+        except RuntimeError:  # The process is exiting, and starts no more work on other threads.
+            callback(self)

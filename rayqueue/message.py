@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from rayqueue.errors import SerializationError
 
-_SHOWN = 60
+_MAX_REPR_CHARACTERS = 60
 
 
 class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -26,9 +27,9 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
             column name to value.
     """
 
-    # A struct: millions a second are made, by C code. Rows and bytes do not point back at messages, so these are no
-    # part of a cycle and the collector need not look at them (`LazyMessage` may be: it is looked at).
-    _rows: Any
+    # This is a msgspec struct, so that C code can create millions per second. A message with bytes cannot be part of a
+    # reference cycle, so the garbage collector does not track it.
+    _batches: Any
     _row: int
     key: Any = None
     value: Any = None
@@ -36,37 +37,37 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     @property
     def topic(self) -> str:
         """The name of the topic."""
-        return self._rows.topic  # type: ignore[no-any-return]
+        return self._batches.layout.topic  # type: ignore[no-any-return]
 
     @property
     def partition(self) -> int:
         """The partition number."""
-        return self._rows.partition  # type: ignore[no-any-return]
+        return self._batches.partition  # type: ignore[no-any-return]
 
     @property
     def offset(self) -> int:
         """The record's offset in the partition."""
-        return self._rows.base_offset + self._row  # type: ignore[no-any-return]
+        return int(self._batches.offsets[self._row])
 
     @property
     def timestamp(self) -> int:
         """The record's timestamp, in milliseconds since the epoch."""
-        return self._rows.timestamps[self._row]  # type: ignore[no-any-return]
+        return self._batches.timestamps[self._row]  # type: ignore[no-any-return]
 
     @property
     def timestamp_type(self) -> int:
         """0 if the producer set the timestamp (`CreateTime`), or 1 if the leader set it (`LogAppendTime`)."""
-        return self._rows.timestamp_type  # type: ignore[no-any-return]
+        return self._batches.timestamp_type  # type: ignore[no-any-return]
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:
         """The headers as `(name, value)` pairs, in the order in which they were produced."""
-        return self._rows.headers[self._row]  # type: ignore[no-any-return]
+        return self._batches.raw_headers[self._row] or []
 
     @property
     def leader_epoch(self) -> int:
         """The epoch of the leader that appended the record (KIP-101)."""
-        return self._rows.leader_epoch  # type: ignore[no-any-return]
+        return self._batches.leader_epoch  # type: ignore[no-any-return]
 
     if not TYPE_CHECKING:
 
@@ -84,15 +85,15 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     def __repr__(self) -> str:
         return (
             f"Message({self.topic}-{self.partition} offset {self.offset}, timestamp {self.timestamp}, "
-            f"key={self._shown('key')}, value={self._shown('value')})"
+            f"key={self._short_repr('key')}, value={self._short_repr('value')})"
         )
 
-    def _shown(self, name: str) -> str:
+    def _short_repr(self, name: str) -> str:
         try:
             text = repr(getattr(self, name))
         except SerializationError:
             return "<cannot be deserialized>"
-        return text if len(text) <= _SHOWN else f"{text[: _SHOWN - 3]}..."
+        return text if len(text) <= _MAX_REPR_CHARACTERS else f"{text[: _MAX_REPR_CHARACTERS - 3]}..."
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Message):
@@ -102,7 +103,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     __hash__ = None  # type: ignore[assignment]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _restore, _content(self)
+        return _restore, (topic_id_of(self), *_content(self))
 
 
 class LazyMessage(Message, frozen=True, eq=False, gc=True):
@@ -111,12 +112,12 @@ class LazyMessage(Message, frozen=True, eq=False, gc=True):
     @property  # type: ignore[misc]
     def key(self) -> Any:
         """The key. Raises `SerializationError` if the deserializer fails."""
-        return self._rows.keys[self._row]
+        return self._batches.keys[self._row]
 
     @property  # type: ignore[misc]
     def value(self) -> Any:
         """The value. Raises `SerializationError` if the deserializer fails or Python cannot represent the value."""
-        return self._rows.values[self._row]
+        return self._batches.values[self._row]
 
 
 def _content(message: Message) -> tuple[Any, ...]:
@@ -133,15 +134,20 @@ def _content(message: Message) -> tuple[Any, ...]:
     )
 
 
-class _Single:
-    """Takes the place of the batch in an unpickled message."""
-
-    def __init__(self, content: tuple[Any, ...]) -> None:
-        self.topic, self.partition, self.base_offset, timestamp, self.timestamp_type = content[:5]
-        _, _, headers, self.leader_epoch = content[5:]
-        self.timestamps = [timestamp]
-        self.headers = [headers]
+def topic_id_of(message: Message) -> bytes:
+    """Returns the id of a message's topic, which distinguishes it from a later topic with the same name."""
+    return message._batches.layout.topic_id
 
 
-def _restore(*content: Any) -> Message:
-    return Message(_Single(content), 0, content[5], content[6])
+def _restore(topic_id: bytes, *content: Any) -> Message:
+    topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch = content
+    single_record = SimpleNamespace(
+        layout=SimpleNamespace(topic=topic, topic_id=topic_id),
+        partition=partition,
+        offsets=[offset],
+        timestamps=[timestamp],
+        timestamp_type=timestamp_type,
+        raw_headers=[headers],
+        leader_epoch=leader_epoch,
+    )
+    return Message(single_record, 0, key, value)

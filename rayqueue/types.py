@@ -91,3 +91,15 @@ class Watermarks(NamedTuple):
 
     low: int
     high: int
+
+
+class OffsetAndTimestamp(NamedTuple):
+    """A result of `Consumer.offsets_for_times`.
+
+    Attributes:
+        offset: The offset of the record.
+        timestamp: The record's timestamp, in milliseconds since the epoch.
+    """
+
+    offset: int
+    timestamp: int

@@ -12,9 +12,9 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from rayqueue.cli import output
+from rayqueue.cli.interrupts import deferred_interrupts
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import Connection, connection_options, parsed_by
-from rayqueue.client.interrupts import Uninterrupted
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.types import TopicPartition
 
@@ -235,8 +235,8 @@ def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
     import pyarrow as pa
 
-    from rayqueue.client.consumer.layout import DEFAULT_TABLE_SCHEMA
     from rayqueue.client.descriptions import user_schema
+    from rayqueue.client.tables import DEFAULT_TABLE_SCHEMA
 
     columns = None if topic.startswith("^") else user_schema(client.topic(topic))
     if columns is None:
@@ -304,17 +304,17 @@ def _copy(
     try:
         for table in tables:
             if commit_on_interrupt:
-                with Uninterrupted():
+                with deferred_interrupts():
                     writer.write(table)
                     next_offsets |= _next_offsets(table)
             else:
                 writer.write(table)
             written += table.num_rows
             advance(table.num_rows)
-        with Uninterrupted():
+        with deferred_interrupts():
             writer.close()
     except (KeyboardInterrupt, SystemExit):
-        with Uninterrupted():
+        with deferred_interrupts():
             writer.close(interrupted=True)
         if next_offsets and (owned := {tp: next_offsets[tp] for tp in consumer.assignment() if tp in next_offsets}):
             consumer.commit(offsets=owned)

@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.cli.options import unescape
-from rayqueue.client.consumer.rows import NO_PYTHON_VALUE
+from rayqueue.client.completed_fetch import CONVERSION_ERRORS
 from rayqueue.protocol.schemas import RESERVED_COLUMNS, leaf_types
 
 
@@ -142,7 +142,7 @@ def _json_column(column: pa.ChunkedArray) -> list[Any]:
         column = _cast_leaves(column, lambda leaf: pa.string() if leaf == pa.time64("ns") else leaf)
     try:
         values: list[Any] = column.to_pylist()
-    except NO_PYTHON_VALUE:
+    except CONVERSION_ERRORS:
         values = list(map(_python_or_stored_value, column, _cast_leaves(column, _storage_type)))
     if any(map(_may_need_conversion, leaves)) and not _is_finite_floats(column):
         return list(map(_json_value, values))
@@ -184,7 +184,7 @@ def _json_value(value: Any) -> Any:
 def _python_or_stored_value(value: pa.Scalar, stored: pa.Scalar) -> Any:
     try:
         return value.as_py()
-    except NO_PYTHON_VALUE:
+    except CONVERSION_ERRORS:
         return stored.as_py()
 
 

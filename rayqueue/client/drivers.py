@@ -40,7 +40,7 @@ from typing import Any, TypeVar
 from rayqueue.client.discovery import configured_security, discover
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection, NetworkClient, Security
-from rayqueue.client.scheduler import Future, Operation, Scheduler, Task
+from rayqueue.client.scheduler import MAX_DELAY_S, Future, Operation, Scheduler, Task
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -396,6 +396,11 @@ class Driver(ABC):
         else:
             self.scheduler.call_soon(partial(self.scheduler.spawn, operation))
 
+    def start(self, operation: Operation[Any], on_done: Callable[[BaseException | None], None]) -> None:
+        """Works like `submit`, and calls `on_done` on the scheduler with the operation's exception or None."""
+        call: _Call = _Call(self.scheduler, operation, None, lambda: on_done(call.task.error if call.task else None))
+        self.scheduler.call_soon(call.start)
+
     def check_usable(self) -> None:
         """Raises an error if the client is closed or belongs to the parent process."""
         if self.forked:
@@ -600,7 +605,7 @@ class BlockingDriver(Driver):
                 if self._foreground_selector is None or self._foreground_selector[0] is not transports:
                     self._rebuild_foreground(transports)
                     return []  # A notification may have preceded the waker, so the caller must check its state.
-                return self._foreground_selector[1].select(timeout if timeout < WAIT_SLICE_S else WAIT_SLICE_S)
+                return self._foreground_selector[1].select(min(timeout, WAIT_SLICE_S))
             except (OSError, ValueError, KeyError) as error:
                 if self._foreground is transports or (isinstance(error, OSError) and error.errno is None):
                     raise
@@ -722,6 +727,8 @@ class AsyncioDriver(Driver):
         self.loop: asyncio.AbstractEventLoop | None = None
         self._scheduled = False
         super().__init__(config)
+        self._waiter: asyncio.Future[None] | None = None
+        self._notified = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._watched: dict[SocketTransport, int] = {}
@@ -777,6 +784,32 @@ class AsyncioDriver(Driver):
 
     def finish_abandoned(self) -> None:
         """Does nothing, because no event loop runs while the process exits."""
+
+    async def wait_foreground(self, timeout: float) -> None:
+        """Waits at most `timeout` seconds for `notify_foreground`. Returns immediately if that preceded the call."""
+        assert self.loop is not None
+        if not self._notified:
+            waiter = self._waiter = self.loop.create_future()
+            timer = self.loop.call_later(min(timeout, MAX_DELAY_S), resolve, waiter)
+            try:
+                await waiter
+            finally:
+                self._waiter = None
+                timer.cancel()
+        self._notified = False
+
+    def notify_foreground(self) -> None:
+        """Ends the current or the next `wait_foreground`. It is safe in any thread and in signal handlers."""
+        if self.lock._is_owned() and self._scheduled:  # type: ignore[attr-defined]  # The caller is `_step`.
+            self._notify_waiter()
+        else:
+            self.scheduler.call_soon(self._notify_waiter)
+
+    def _notify_waiter(self) -> None:
+        if self._waiter is None:
+            self._notified = True
+        else:
+            resolve(self._waiter)
 
     def _step(self, *events: tuple[SocketTransport, int]) -> None:
         scheduler, loop = self.scheduler, self.loop
@@ -838,10 +871,14 @@ class AsyncioDriver(Driver):
                 remove(descriptor)
 
 
-def resolve(future: asyncio.Future[None]) -> None:
+def resolve(future: asyncio.Future[None], error: BaseException | None = None) -> None:
     """Completes an asyncio future unless it was cancelled or its loop has closed."""
-    if not future.done() and not future.get_loop().is_closed():
+    if future.done() or future.get_loop().is_closed():
+        return
+    if error is None:
         future.set_result(None)
+    else:
+        future.set_exception(error)
 
 
 class _DeferredLogs(threading.local):

@@ -79,10 +79,12 @@ class Transport(Protocol):
     Attributes:
         is_local: Whether both ends have the same address, which suggests that the server runs on this host.
         unsent_bytes: The number of bytes that `write` has accepted but not sent yet.
+        in_foreground: Whether the thread in `Consumer.poll` reads the stream.
     """
 
     is_local: bool
     unsent_bytes: int
+    in_foreground: bool
 
     def write(self, pieces: list[Buffer]) -> None:
         """Sends bytes without blocking. A failure closes the connection in a later callback."""

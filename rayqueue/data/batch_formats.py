@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.consumer.dataframes import frame_of
+from rayqueue.client.tables import to_dataframe
 from rayqueue.errors import ConfigError, SchemaMismatch
 
 BatchFormat = Literal["arrow", "pandas", "numpy", "torch"]
@@ -27,7 +27,7 @@ def converter(format: BatchFormat) -> Callable[[pa.Table], Any]:
         except ImportError as error:
             raise ConfigError("format='torch' requires PyTorch. Run `pip install torch`.") from error
         return lambda table: {name: _tensor(torch, table[name], name) for name in table.column_names}
-    formats: dict[str, Callable[[pa.Table], Any]] = {"arrow": _same, "pandas": frame_of, "numpy": _arrays}
+    formats: dict[str, Callable[[pa.Table], Any]] = {"arrow": _same, "pandas": to_dataframe, "numpy": _arrays}
     if format not in formats:
         raise ConfigError(f"format must be 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}.")
     return formats[format]

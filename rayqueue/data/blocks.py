@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 import pyarrow as pa
 
-from rayqueue.client.consumer.layout import COMPUTED
+from rayqueue.client.tables import COMPUTED_COLUMNS
 
 TABLE_BYTES = 8 << 20
 
@@ -45,6 +45,6 @@ def _in_one_piece(table: pa.Table) -> pa.Table:
     """Columns that do not stand in the log have a piece for each table read; and each piece adds to the size."""
     for index, name in enumerate(table.column_names):
         column = table.column(index)
-        if name in COMPUTED and column.num_chunks > 1:
+        if name in COMPUTED_COLUMNS and column.num_chunks > 1:
             table = table.set_column(index, table.field(index), column.combine_chunks())
     return table

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import pyarrow as pa
 
-from rayqueue.client.consumer.layout import TopicLayout
+from rayqueue.client.tables import TopicLayout
 
 # Of a topic without columns of its own: those of `ray.data.read_kafka`, in its order.
 KAFKA_COLUMNS = ("offset", "key", "value", "topic", "partition", "timestamp", "timestamp_type", "headers")

@@ -14,7 +14,7 @@ from ray.data.datasource import Datasource, ReadTask
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.client.arguments import column_names
-from rayqueue.client.consumer.layout import TopicLayout
+from rayqueue.client.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.blocks import even, rows_of
 from rayqueue.data.columns import dataset_schema, row_bytes

@@ -1,167 +1,223 @@
-"""A member of a consumer group that is handed ranges of offsets in place of records: the driver's side of a stream."""
+"""The driver side of a stream: a group member that receives ranges of offsets instead of records."""
 
 from __future__ import annotations
 
 import logging
-import threading
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-from rayqueue.client.leader_queries import query_offsets
-from rayqueue.client.offset_consumer import OffsetConsumer
+from rayqueue.client.subscription_state import TopicPartitionState
+from rayqueue.config.clients import ConsumerConfig
 from rayqueue.config.settings import INT32_MAX
+from rayqueue.consumer import Consumer
+from rayqueue.data.positions import fetch_bounds
 from rayqueue.data.reading import OnMissing
 from rayqueue.data.stream_plan import Begun, StreamPlan
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.data.trigger import Trigger
 from rayqueue.errors import (
+    OffsetOutOfRange,
     PartitionNotOwned,
     RayQueueError,
     UnknownMember,
+    UnknownTopicOrPartition,
+    Wakeup,
 )
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.protocol.groups import JOIN_EPOCH
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.stream")
 
-_REFUSED_S = 0.1  # the member hears soon that it has lost what it could not commit
+# The time that a member waits after a rejected commit, so that its heartbeat can report the lost partitions.
+_REJECTED_COMMIT_WAIT_S = 0.1
 
 
-class RangeConsumer(OffsetConsumer):
-    """Hands out ranges of one topic, one after another, and commits each when the next is asked for.
+class RangeConsumer(Consumer):
+    """Returns consecutive ranges of one topic, and commits each range after it has been processed.
 
-    It wakes for news of its group and of the ends of its partitions. While a range is worked on, it sends heartbeats
-    but gives no partition up: the group waits until the next range is asked for, however long that takes.
+    The consumer follows the high watermarks of its partitions, but fetches no records. While the application processes
+    a range, the consumer keeps its partitions, however long that takes.
 
     Args:
-        topic, on_missing, settings: see `OffsetConsumer`.
-        trigger, max_records: see `StreamPlan`.
+        topic: The name of the topic.
+        trigger: When a range is due. See `StreamPlan`.
+        max_records: The maximum number of offsets in one range.
+        on_missing: What to do if retention has deleted records that were not returned yet.
+        settings: The consumer's settings. `auto_offset_reset` applies to partitions without a committed offset.
     """
+
+    _watermarks_only = True
 
     def __init__(
         self, topic: str, trigger: Trigger, max_records: int, on_missing: OnMissing, settings: Mapping[str, Any]
     ) -> None:
-        self._plan = StreamPlan(trigger, max_records, self.now_ms())
-        self._stopped = threading.Event()
-        # A dataset may take as long as it takes.
-        super().__init__(topic, trigger.ends, on_missing, {"max_poll_interval_ms": INT32_MAX, **settings})
+        defaults = {"max_poll_interval_ms": INT32_MAX}
+        super().__init__(defaults | ConsumerConfig.normalize(settings) | {"enable_auto_commit": False})
+        self._topic = topic
+        self._on_missing = on_missing
+        self._plan = StreamPlan(trigger, max_records, _now_ms())
+        self._has_end = trigger.ends
+        self._stopped = False
+        # The partitions that were assigned but have not started yet. They have no committed start offset.
+        self._starting: set[TopicPartition] = set()
+        try:
+            self.subscribe(topic, on_assign=RangeConsumer._on_assign)
+            if self._has_end:
+                self._driver.run(self._core.set_ends("latest", self._plan))
+        except BaseException:
+            self.close()
+            raise
 
     def stop(self) -> None:
-        """`next_range` gives None from now on. For any thread, and for signal handlers."""
-        self._stopped.set()
-        self.wake()
+        """Makes `next_range` return None from now on. It is safe in any thread and in signal handlers."""
+        self._stopped = True
+        self.wakeup()
 
     def next_range(self) -> TopicRange | None:
-        """The next offsets, once the trigger says so; None: there will be none any more.
+        """Waits until the trigger fires, and returns the next range. Returns None when the stream has ended.
 
         Raises:
-            OffsetOutOfRange: retention has taken records that were not handed out yet, and on_missing is "error".
-            UnknownTopicOrPartition: the topic is gone.
-            RayQueueError: as `poll`. A leader or coordinator that is away is waited for.
+            OffsetOutOfRange: Retention has deleted records that were not returned yet, and `on_missing` is "error".
+            UnknownTopicOrPartition: The topic was deleted.
+            RayQueueError: The errors of `poll`. An unavailable leader or coordinator is not an error.
         """
-        with self.exclusively():
-            while not self._stopped.is_set():
-                self._look_around()
-                if self.paused():
-                    continue  # where they begin could not be found out yet
-                pending, now_ms = self.pending(), self.now_ms()
-                if self._plan.next(pending, now_ms):
-                    begun = self._begin_dataset()
-                    if begun is not None:
-                        return begun
-                    continue
-                if self.is_finished:
-                    return None
+        timeout: float | None = 0.0
+        while not self._stopped:
+            self._wait_for_change(timeout)
+            timeout = 0.0
+            if self._topic not in self._core.metadata.topics:
+                raise UnknownTopicOrPartition(f"Topic {self._topic!r} was deleted.")
+            if self._starting:
+                self._start_partitions()
+                continue
+            if any(0 <= state.high_watermark < position for state, position in self._positions().items()):
+                self._refresh_bounds()
+            pending, now_ms = self._pending(), _now_ms()
+            if self._plan.next(pending, now_ms):
+                if (found := self._begin_range()) is not None:
+                    return found
+            elif self._has_end and self._driver.run(self._core.iteration_finished()):
+                return None
+            else:
                 wait_ms = self._plan.wait_ms(pending, now_ms)
-                self.wait(None if wait_ms is None else wait_ms / 1000)
-            return None
+                timeout = None if wait_ms is None else wait_ms / 1000
+        return None
 
-    def done(self, dataset: TopicRange) -> None:
-        """All records of the range are processed: the group goes on after them."""
-        self._persist([TopicPartition(dataset.topic, partition, end) for partition, _, end in dataset])
+    def done(self, processed: TopicRange) -> None:
+        """Commits the end of a range whose records have been processed."""
+        self._commit([TopicPartition(processed.topic, partition, end) for partition, _, end in processed])
 
-    # --- partitions --------------------------------------------------------------------------------------------------
+    def _wait_for_change(self, timeout: float | None) -> None:
+        """Handles rebalances and watermarks. Returns after the timeout, or soon after something has changed."""
+        self._core.fetcher.ready.clear()  # The partitions never have records, so the call must not skip its wait.
+        with suppress(Wakeup):
+            self._read(lambda: True, timeout)
 
-    def _look_around(self) -> None:
-        """Gives up and takes partitions."""
-        self.take_news()
-        came = self.paused()
-        if came:
-            self._begin_partitions(came)
+    # Partitions
 
-    def _begin_partitions(self, came: list[TopicPartition]) -> None:
-        """Commits a start for partitions without a committed offset: after a crash, "latest" would be looked up again,
-        and skip what came meanwhile. The partitions stay paused until that is done."""
+    def _on_assign(self, partitions: list[TopicPartition]) -> None:
+        self._starting.update(partitions)
+
+    def _start_partitions(self) -> None:
+        """Commits the start of partitions without an offset. After a crash, "latest" would otherwise skip records."""
+        starting = sorted(self._starting.intersection(self.assignment()))
         try:
-            committed = self.committed(came)
-            positions = {tp: self.position(tp) for tp in committed}
+            committed = self.committed(starting)
+            positions = {partition: self.position(partition) for partition in committed}
         except RayQueueError as error:
-            self._try_on(error, f"Failed to look up the start of {len(came)} partitions of {self.topic}")
+            _log_or_raise(error, f"Failed to look up the start of {len(starting)} partitions of {self._topic}")
             return
-        unbegun = [TopicPartition(tp.topic, tp.partition, positions[tp]) for tp in committed if tp.offset is None]
-        if self._persist(unbegun):
-            for tp in committed:
-                self._plan.assigned(tp.partition, tp.metadata, self.now_ms())
-            self.resume(*came)
+        uncommitted = [partition for partition in committed if partition.offset is None]
+        if self._commit([TopicPartition(one.topic, one.partition, positions[one]) for one in uncommitted]):
+            for partition in committed:
+                self._plan.assigned(partition.partition, partition.metadata, _now_ms())
+            self._starting.clear()
 
-    # --- datasets ----------------------------------------------------------------------------------------------------
+    def _positions(self) -> dict[TopicPartitionState, int]:
+        states = list(self._core.subscriptions.assignment.values())
+        return {state: state.position for state in states if state.position is not None}
 
-    def _begin_dataset(self) -> TopicRange | None:
-        """None: there is nothing to be made of what waits, or partitions went to others just now."""
-        self._ask_leaders()
-        found = self._plan.next(self.pending(), self.now_ms())
-        intervals = {partition: [one] for partition, one in found.items()}
-        made = TopicRange(self.topic, intervals, self.topic_id.hex())
-        begun = [
-            TopicPartition(made.topic, partition, start, str(Begun(made.digest, len(found), end)))
-            for partition, start, end in made
+    def _pending(self) -> dict[int, tuple[int, int]]:
+        """Returns the offsets of each partition that have not been returned yet."""
+        pending = {}
+        for state, position in self._positions().items():
+            end = state.high_watermark if state.end is None else state.end
+            if end > position:
+                pending[state.partition] = position, end
+        return pending
+
+    # Ranges
+
+    def _begin_range(self) -> TopicRange | None:
+        """Returns None if no range is due after all, or if partitions have just moved to other members."""
+        self._refresh_bounds()
+        intervals = self._plan.next(self._pending(), _now_ms())
+        if not intervals:
+            return None
+        topic_id = self._core.subscriptions.select(None)[0].topic_id
+        found = TopicRange(self._topic, {partition: [one] for partition, one in intervals.items()}, topic_id.hex())
+        starts = [
+            TopicPartition(self._topic, partition, start, str(Begun(found.digest, len(intervals), end)))
+            for partition, start, end in found
         ]
-        if not made or not self._persist(begun):
+        if not self._commit(starts):
             return None
-        self._plan.began(made, self.now_ms())
-        self.move_on({partition: end for partition, _, end in made})
-        return made
+        self._plan.began(found, _now_ms())
+        for partition, _, end in found:
+            self.seek((self._topic, partition), end)
+        return found
 
-    def _ask_leaders(self) -> None:
-        """Asks the leaders for the partitions' bounds: news of records that came during the last dataset may be
-        missing."""
+    def _refresh_bounds(self) -> None:
+        """Fetches the current offsets from the leaders, and handles positions that are outside their logs."""
+        positions = self._positions()
         try:
-            partitions = self.partitions_at_work()
-            lows = query_offsets(self.client, [(self.topic, number, EARLIEST_TIMESTAMP) for number in partitions])
-            highs = query_offsets(self.client, [(self.topic, number, LATEST_TIMESTAMP) for number in partitions])
+            numbers = [state.partition for state in positions]
+            bounds = self._run(None, fetch_bounds, self._core.metadata, self._topic, numbers)
         except RayQueueError as error:
-            self._try_on(error, f"Failed to look up the end offsets of {self.topic}")
+            _log_or_raise(error, f"Failed to look up the end offsets of {self._topic}")
             return
-        for partition, low, high in zip(partitions, lows, highs, strict=True):
-            self.learn_bounds(partition, min(low.offset, high.offset), high.offset)
+        for state, position in positions.items():
+            low, high = bounds[state.partition]
+            state.high_watermark = max(state.high_watermark, high)
+            if not low <= position <= high:
+                missing = OffsetOutOfRange(
+                    f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, which has offsets "
+                    f"{low} to {high - 1}. Pass on_missing='earliest' to read the remaining records."
+                )
+                if self._on_missing == "error":
+                    raise missing
+                log.warning("%s", missing)
+                self.seek(state.key, low)
 
-    # --- committing --------------------------------------------------------------------------------------------------
-
-    def _persist(self, offsets: list[TopicPartition]) -> bool:
-        """Commits, however long the coordinator is away. False: partitions were lost to other members, which continue
-        at the committed offsets."""
+    def _commit(self, offsets: list[TopicPartition]) -> bool:
+        """Commits, however long the coordinator is unavailable. Returns False if the partitions were lost."""
         while True:
             try:
                 self.commit(offsets=offsets)
                 return True
             except (PartitionNotOwned, UnknownMember) as error:
-                lost: RayQueueError = error
+                cause: RayQueueError = error
             except RayQueueError as error:
-                if self._stopped.is_set():
+                if self._stopped:
                     raise
-                self._try_on(error, f"Failed to commit the offsets of {self.topic}")
-                if not self.is_joining:
+                _log_or_raise(error, f"Failed to commit the offsets of {self._topic}")
+                if self._core.require_group("commit").commit_epoch != JOIN_EPOCH:
                     continue
-                lost = error
+                cause = error
             log.warning(
-                "Lost partitions of topic %s. Their uncommitted records will be processed again: %s", self.topic, lost
+                "Lost partitions of topic %s. Their uncommitted records will be processed again: %s", self._topic, cause
             )
-            self.wait(_REFUSED_S)
+            time.sleep(_REJECTED_COMMIT_WAIT_S)
             return False
 
-    @staticmethod
-    def _try_on(error: RayQueueError, what: str) -> None:
-        """Raises what will not pass by itself."""
-        if not error.retriable:
-            raise error
-        log.warning("%s. Retrying: %s", what, error)
+
+def _log_or_raise(error: RayQueueError, failure: str) -> None:
+    if not error.retriable:
+        raise error
+    log.warning("%s. Retrying: %s", failure, error)
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000

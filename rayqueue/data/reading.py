@@ -10,7 +10,7 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
-from rayqueue.client.interval_consumer import IntervalConsumer
+from rayqueue.consumer import Consumer
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError, UnknownTopicOrPartition
 from rayqueue.types import TopicPartition
@@ -28,6 +28,34 @@ def check_on_missing(given: Any) -> None:
         raise ConfigError(f"on_missing must be 'error' or 'earliest', not {given!r}.")
 
 
+class _IntervalConsumer(Consumer):
+    """Reads one interval of one partition at a time. Unlike `iter_batches`, it does not wait for lost records."""
+
+    def begin(self, start: TopicPartition, metadata_is_fresh: bool) -> None:
+        """Assigns one partition. A topic's metadata can be large, so the caller can avoid fetching it again.
+
+        Raises:
+            UnknownTopicOrPartition: The partition does not exist.
+        """
+        if metadata_is_fresh:
+            self._driver.run(self._core.assign([start]))
+        else:
+            self.assign([start])
+
+    def tables(
+        self, start: TopicPartition, end: int, columns: tuple[str, ...] | None, max_records: int | None, timeout: float
+    ) -> Generator[pa.Table | None, None, None]:
+        """Yields the records up to `end`. Yields None whenever no record has arrived for `timeout` seconds."""
+        take = self._core.table_taker(max_records, columns)
+        with self._stopping_at({(start.topic, start.partition): end}):
+            while (table := self._read(take, timeout, True)) is not None or not self._core.all_partitions_at_end():
+                yield table
+
+    def topic_id(self) -> bytes:
+        """Returns the id of the topic that is being read."""
+        return self._core.subscriptions.select(None)[0].topic_id
+
+
 class RangeReader:
     """Reads ranges one after another, on one thread at a time; another one may stop it.
 
@@ -43,7 +71,7 @@ class RangeReader:
         check_on_missing(on_missing)
         self._on_missing = on_missing
         # A reset could lead out of the range, or into another topic of that name: what to do is said here.
-        self._consumer = IntervalConsumer(dict(connection), auto_offset_reset="none")
+        self._consumer = _IntervalConsumer(dict(connection), auto_offset_reset="none")
 
     def read(
         self, wanted: TopicRange, columns: Sequence[str] | None = None, max_records: int | None = None
@@ -72,7 +100,7 @@ class RangeReader:
             raise UnknownTopicOrPartition(
                 f"Topic {wanted.topic!r} was deleted after this range was created."
             ) from error
-        check_same_topic(wanted, self._consumer.topic_id(wanted.topic))
+        check_same_topic(wanted, self._consumer.topic_id())
 
     def _tables(
         self, wanted: TopicRange, where: TopicPartition, end: int, columns: tuple[str, ...] | None, count: int | None
@@ -80,7 +108,7 @@ class RangeReader:
         """The partition's records from the position on."""
         with closing(self._consumer.tables(where, end, columns, count, _WAIT_S)) as tables:
             for table in tables:
-                if table.num_rows:
+                if table is not None:
                     yield table
                 else:
                     self._held_from(wanted, where, end)
@@ -92,7 +120,7 @@ class RangeReader:
             OffsetOutOfRange, UnknownTopicOrPartition: see `read_range`.
         """
         consumer = self._consumer
-        check_same_topic(wanted, consumer.topic_id(wanted.topic))
+        check_same_topic(wanted, consumer.topic_id())
         at = consumer.position(where)
         try:
             low, high = consumer.get_watermark_offsets(where, _WAIT_S)
@@ -108,7 +136,7 @@ class RangeReader:
 
     def stop(self) -> None:
         """Has `read`, in whichever thread, end by a RayQueueError, also when it waits for records. From any thread."""
-        self._consumer.stop()
+        self._consumer.wakeup()
 
     def close(self) -> None:
         """Ends its connections."""

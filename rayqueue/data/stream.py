@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, Literal, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.consumer.layout import TopicLayout
+from rayqueue.client.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.columns import dataset_schema
 from rayqueue.data.connection import connected

@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from rayqueue.client.arguments import positive_int
-from rayqueue.client.consumer.layout import TopicLayout
+from rayqueue.client.tables import TopicLayout
 from rayqueue.data.archive_directory import ArchivedFile, ArchiveDirectory
 from rayqueue.data.connection import connected
 from rayqueue.data.positions import resolve

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.consumer.layout import TopicLayout
+from rayqueue.client.tables import TopicLayout
 from rayqueue.data.batch_formats import BatchFormat, converter
 from rayqueue.data.connection import Connection, connected
 from rayqueue.data.positions import resolve

@@ -38,6 +38,7 @@ from rayqueue.storage.segment import LogSlice
 
 MAX_SUBSCRIPTIONS = 100_000
 MAX_PARTS_PER_RESPONSE = 1024
+MAX_INLINE_BYTES = 32 * 1024  # A consumer that maps the segment files reads larger amounts from there.
 SUBSCRIPTIONS_PER_STEP = 1_000  # A larger fetch request is applied over several iterations of the loop.
 
 
@@ -108,6 +109,7 @@ class FetchSession(Generic[S]):
 
     Attributes:
         ready: The subscriptions that may have something to send.
+        credit: The number of bytes that the session may still send.
         last_request_s: The loop's time of the reader's last request.
     """
 
@@ -123,7 +125,7 @@ class FetchSession(Generic[S]):
         self._correlation_id = correlation_id
         self._response_type = response_type
         self._max_bytes = self.context.config.fetch_max_bytes
-        self._credit = 0
+        self.credit = 0
         self._final_parts: list[Any] = []
         self._behind: dict[Subscription, None] = {}  # They wait for credit or for their turn to read from disk.
         self._reading: Subscription | None = None
@@ -133,7 +135,7 @@ class FetchSession(Generic[S]):
         """Allows the session to send more bytes."""
         if credit < 0:
             raise ProtocolError(f"The credit must not be negative, but is {credit}.")
-        self._credit += credit
+        self.credit += credit
         if self._behind:
             self.context.defer(self.context.sends, self.send)
 
@@ -181,7 +183,7 @@ class FetchSession(Generic[S]):
             parts_before = len(data_parts)
             while subscription.offset < limit and (batches := self._take_batches(subscription, limit)) is not None:
                 subscription.offset = batches.next_offset
-                self._credit -= batches.decompressed_size
+                self.credit -= batches.decompressed_size
                 size += batches.decompressed_size
                 data_parts.append(subscription.part(batches))
                 buffers.append(batches.data)
@@ -197,7 +199,7 @@ class FetchSession(Generic[S]):
             connection.respond(self._correlation_id, self._response_type(data_parts + other_parts), buffers)
         if self.ready:
             self.context.defer(self.context.sends, self.send)
-        if self._behind and self._reading is None and self._credit > 0:
+        if self._behind and self._reading is None and self.credit > 0:
             self._reading = next(iter(self._behind))
             del self._behind[self._reading]
             self.context.spawn(self._read_from_disk(self._reading))
@@ -213,8 +215,8 @@ class FetchSession(Generic[S]):
         if subscription is self._reading:
             return None
         batches = subscription.partition.recent_batches.get(subscription.offset)
-        if batches is not None and batches.next_offset <= limit and self._credit > 0:
-            fits = batches.decompressed_size <= min(self._credit, self._max_bytes)
+        if batches is not None and batches.next_offset <= limit and self.credit > 0:
+            fits = batches.decompressed_size <= min(self.credit, self._max_bytes)
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
             if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled:
                 return batches
@@ -227,7 +229,7 @@ class FetchSession(Generic[S]):
 
     async def _read_from_disk(self, subscription: Subscription) -> None:
         throttle = self.context.throttle if self.is_throttled(subscription) else None
-        max_bytes = min(self._credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
+        max_bytes = min(self.credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
         try:
             if subscription.active and max_bytes > 0:
                 batches = await subscription.read(max_bytes)
@@ -249,7 +251,12 @@ class FetchSession(Generic[S]):
 
 
 class ConsumerSubscription(Subscription):
-    """Sends committed batches, or only the watermarks if the consumer maps the segment files."""
+    """Sends committed batches.
+
+    A consumer that maps the segment files receives only small batches at the tail of the log, because reading those
+    from the files would take longer. It reads all other batches from the files, up to the high watermark of the latest
+    part without batches.
+    """
 
     def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
         super().__init__(session, request.subscription, partition, request.offset)
@@ -261,7 +268,10 @@ class ConsumerSubscription(Subscription):
         if log is None or (partition.leader is None and not self._follower_can_serve(log.end_offset)):
             raise partition.not_leader_error()
         if self.mapped:
+            if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small():
+                return partition.high_watermark
             partition.write_index()  # The consumer finds the committed batches through the index file.
+            self.offset = partition.high_watermark
             return -1
         if 0 <= self._end <= self.offset:
             return -1
@@ -271,6 +281,16 @@ class ConsumerSubscription(Subscription):
                 f"{log.start_offset} up to {partition.high_watermark}."
             )
         return partition.high_watermark if self._end < 0 else min(partition.high_watermark, self._end)
+
+    def _tail_is_small(self) -> bool:
+        """Returns whether there are new committed batches that are in memory and can be sent immediately."""
+        offset, end = self.offset, self.partition.high_watermark
+        room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
+        while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
+            offset, room = batches.next_offset, room - batches.decompressed_size
+            if room <= 0:
+                return False
+        return self.offset < end == offset
 
     def _follower_can_serve(self, log_end: int) -> bool:
         # Only the leader knows whether an offset beyond the follower's log exists.

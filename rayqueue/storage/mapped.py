@@ -76,7 +76,6 @@ class MappedLog:
         self.generation = generation
         self._directory = directory
         self._files = OsFiles()
-        self._closed = False
         self._segment: Segment | None = None
         self._data = pa.py_buffer(b"")
         self._inode = 0
@@ -89,8 +88,6 @@ class MappedLog:
             StorageError: The files are missing or belong to another generation. Fetch from the replica instead.
             CorruptRecord: The index is corrupt, or the data file is too short.
         """
-        if self._closed:
-            raise StorageError(f"The mapped log in {self._directory} is closed.")
         if offset >= limit:
             return None
         if self._segment is not None and offset >= self._segment.base_offset:
@@ -133,7 +130,9 @@ class MappedLog:
             raise _SegmentChanged(self._segment.data_path)
         return self._data.slice(min(position, end), max(0, end - position))
 
-    def close(self) -> None:
-        """Releases the mapping. Slices that were returned remain valid."""
-        self._closed = True
+    def release(self) -> None:
+        """Releases the mapping until the next read, so that a deleted segment frees its disk space.
+
+        Slices that were returned remain valid.
+        """
         self._segment, self._data = None, pa.py_buffer(b"")

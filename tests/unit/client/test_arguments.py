@@ -20,7 +20,6 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.consumer.deserializers import deserializer
 from rayqueue.errors import ConfigError, InvalidTopic, OffsetOutOfRange
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 
@@ -102,11 +101,3 @@ def test_positive_numbers() -> None:
     for bad in (0, -1, 1.0, True, "1"):
         with pytest.raises(ConfigError):
             positive_int(bad, "n")
-
-
-def test_deserializers_by_name_or_function() -> None:
-    made = deserializer("json", "value")
-    assert made is not None and made(b'{"a": [1]}') == {"a": [1]}
-    assert deserializer(None, "key") is None and deserializer(len, "key") is len
-    with pytest.raises(ConfigError, match=r"key\.deserializer"):
-        deserializer("avro", "key")

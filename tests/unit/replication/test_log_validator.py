@@ -12,7 +12,8 @@ import msgspec
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.consumer.chunk import LogChunk
+from rayqueue.client.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
+from rayqueue.client.tables import TopicLayout
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CorruptRecord,
@@ -26,8 +27,9 @@ from rayqueue.errors import (
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.protocol.batches import decode, encode_batch, unpack_entries
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, typed_log_schema
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema, typed_log_schema
 from rayqueue.protocol.small_batches import write_message
 from rayqueue.replication import log_validator
 from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
@@ -92,18 +94,21 @@ def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, byte
 def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
     """Decodes a stored batch in every way that a consumer can, and checks that the results agree."""
 
-    def open_run(columns: tuple[str, ...] | None, records: bool = False):
-        return LogChunk(pa.py_buffer(data), unpack_entries(entry), True).run_at(0, schema, columns, 1 << 30, records)
+    layout = TopicLayout(TopicInfo("t", b"", serialize_schema(schema), schema != DEFAULT_SCHEMA, "", {}, []))
 
-    (rows,) = open_run(None).batches
+    def decode(columns: tuple[str, ...] | None, deserializers: Deserializers | None = None) -> DecodedBatches:
+        return CompletedFetch(data, entry, len(data), True).decode(0, layout, 0, 1 << 30, columns, deserializers)
+
+    (rows,) = decode(None).batches
     rows.validate(full=True)
     values = rows.to_pydict()
     pa.Table.from_batches([rows, rows]).combine_chunks().validate(full=True)
     for name in schema.names:
-        assert open_run((name,)).batches[0].column(0).equals(rows.column(name))
-    if schema == DEFAULT_SCHEMA and (records := open_run(None, records=True).records) is not None:
-        assert (records.keys, records.values) == (values["key"], values["value"])
-        assert (records.headers or [[]] * rows.num_rows) == [pairs or [] for pairs in values["headers"]]
+        assert decode((name,)).batches[0].column(0).equals(rows.column(name))
+    if schema == DEFAULT_SCHEMA:
+        messages = list(decode(None, Deserializers(None, None)).messages(0, rows.num_rows))
+        expected = zip(values["key"], values["value"], [pairs or [] for pairs in values["headers"]], strict=True)
+        assert [(message.key, message.value, message.headers) for message in messages] == list(expected)
     return rows
 
 

@@ -58,12 +58,10 @@ def test_decoded_records_outlive_truncation_deletion_and_the_reader(directory: P
     fill(log, 20, size=10_000)
     found = reader.read(0, NO_LIMIT, 20)
     batches = decode(found.data, unpack_entries(found.entries), DEFAULT_SCHEMA)
-    reader.close()
+    reader.release()
     log.truncate(1)
     log.delete_before(1)
     assert [rows["value"][0].as_py() for rows in batches] == [record(offset, 10_000)[1] for offset in range(20)]
-    with pytest.raises(StorageError):
-        reader.read(0, 1, 1)
 
 
 def test_reader_of_an_older_generation_sees_neither_removed_nor_new_records(directory: Path) -> None:

@@ -1,1 +1,0 @@
-"""The pure half of a membership: no threads, sockets or clocks. `member` is the machine."""

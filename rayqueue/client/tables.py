@@ -1,0 +1,236 @@
+"""The columns of the tables that a consumer returns, and their conversion to pandas."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.errors import SchemaMismatch
+from rayqueue.protocol.batches import Offsets
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema
+
+_LEADING_FIELDS = (
+    pa.field("topic", pa.string(), nullable=False),
+    pa.field("partition", pa.int32(), nullable=False),
+    pa.field("offset", pa.int64(), nullable=False),
+    pa.field("timestamp", TIMESTAMP_TYPE, nullable=False),
+)
+# A table has this column only if it is requested by name.
+_TIMESTAMP_TYPE_FIELD = pa.field("timestamp_type", pa.int32(), nullable=False)
+_UNTYPED_COLUMNS = ("key", "headers", "value")
+
+# The columns that are not stored in the log.
+COMPUTED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp_type"})
+DEFAULT_TABLE_SCHEMA = pa.schema([*_LEADING_FIELDS, *(DEFAULT_SCHEMA.field(name) for name in _UNTYPED_COLUMNS)])
+
+_MIN_CACHED_ROWS = 1024
+
+
+class Projection(NamedTuple):
+    """A selection of columns.
+
+    Attributes:
+        schema: The schema of the resulting table.
+        stored: The columns to decode from the log, or None for all.
+    """
+
+    schema: pa.Schema
+    stored: tuple[str, ...] | None
+
+
+class TopicLayout:
+    """The columns of a topic.
+
+    Attributes:
+        typed: Whether the topic has a user-defined schema.
+        key_column: The key column of a typed topic, or "".
+        log_schema: The schema of the batches in the log.
+        has_default_schema: Whether that is the schema of untyped topics.
+        value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
+        table_schema: The schema of a table with all columns.
+        schema_key: A value that is equal for topics whose tables can be concatenated.
+    """
+
+    def __init__(self, info: TopicInfo) -> None:
+        self.topic = info.name
+        self.topic_id = info.topic_id
+        self.typed = info.typed
+        self.key_column = info.key_column
+        self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
+        self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
+        typed_columns = [name for name in self.log_schema.names if name != "timestamp"]
+        self.value_columns = typed_columns if self.typed else list(_UNTYPED_COLUMNS)
+        self.table_schema = pa.schema([*_LEADING_FIELDS, *(self.log_schema.field(name) for name in self.value_columns)])
+        self.schema_key = info.schema if self.typed else b""
+        self._projections: dict[tuple[str, ...] | None, Projection] = {}
+
+    def project(self, columns: Sequence[str] | None) -> Projection:
+        """Selects columns in the given order. None selects all.
+
+        Raises:
+            SchemaMismatch: The topic does not have one of the columns.
+        """
+        key = None if columns is None else tuple(columns)
+        if key not in self._projections:
+            schema = select_fields(self.table_schema, key, f"Topic {self.topic!r}")
+            stored = tuple(name for name in schema.names if name not in COMPUTED_COLUMNS)
+            self._projections[key] = Projection(schema, None if len(stored) == len(self.log_schema) else stored)
+        return self._projections[key]
+
+
+def select_fields(table_schema: pa.Schema, columns: Sequence[str] | None, owner: str) -> pa.Schema:
+    """Returns the schema of the given columns, or raises a `SchemaMismatch` that names `owner`."""
+    if columns is None:
+        return table_schema
+    fields = {field.name: field for field in (*table_schema, _TIMESTAMP_TYPE_FIELD)}
+    if missing := [name for name in columns if name not in fields]:
+        similar = difflib.get_close_matches(missing[0], fields, n=1)
+        hint = f" Did you mean {similar[0]!r}?" if similar else ""
+        raise SchemaMismatch(
+            f"{owner} has no column {', '.join(map(repr, missing))}.{hint} Its columns are "
+            f"{', '.join(table_schema.names)}."
+        )
+    return pa.schema([fields[name] for name in columns])
+
+
+class PartitionRows:
+    """Rows of one partition that become one piece of a table.
+
+    Attributes:
+        batches: The stored columns.
+        offsets: The offsets of the rows. They are a range unless the log was compacted.
+    """
+
+    __slots__ = ("batches", "layout", "offsets", "partition", "timestamp_type")
+
+    def __init__(
+        self,
+        layout: TopicLayout,
+        partition: int,
+        timestamp_type: int,
+        batches: list[pa.RecordBatch],
+        offsets: range | Offsets,
+    ) -> None:
+        self.layout = layout
+        self.partition = partition
+        self.timestamp_type = timestamp_type
+        self.batches = batches
+        self.offsets = offsets
+
+    def try_extend(self, other: PartitionRows) -> bool:
+        """Appends rows that directly follow these, so that the computed columns are built only once."""
+        first, second = self.offsets, other.offsets
+        if not (isinstance(first, range) and isinstance(second, range) and first.stop == second.start):
+            return False
+        if (self.layout, self.partition, self.timestamp_type) != (other.layout, other.partition, other.timestamp_type):
+            return False
+        self.batches += other.batches
+        self.offsets = range(first.start, second.stop)
+        return True
+
+
+class TableBuilder:
+    """Builds tables without copying the stored columns.
+
+    The columns `topic` and `partition` are slices of arrays that are reused between calls.
+    """
+
+    def __init__(self) -> None:
+        self._constants: dict[str, tuple[object, pa.Array]] = {}
+        self._row_numbers = np.arange(0, dtype=np.int64)
+
+    def build(self, pieces: list[PartitionRows], columns: tuple[str, ...] | None) -> pa.Table:
+        """Returns one table with the rows of all pieces, whose topics must have the same schema."""
+        tables = [self._build_piece(rows, rows.layout.project(columns)) for rows in pieces]
+        return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+
+    def _build_piece(self, rows: PartitionRows, projection: Projection) -> pa.Table:
+        stored = None if projection.stored == () else pa.Table.from_batches(rows.batches)
+        constants = {"topic": rows.layout.topic, "partition": rows.partition, "timestamp_type": rows.timestamp_type}
+        arrays = []
+        for field in projection.schema:
+            if field.name == "offset":
+                arrays.append(self._offsets(rows.offsets))
+            elif field.name in constants:
+                arrays.append(self._constant(field, constants[field.name], len(rows.offsets)))
+            else:
+                arrays.append(stored.column(field.name))  # type: ignore[union-attr]
+        return pa.Table.from_arrays(arrays, schema=projection.schema)
+
+    def _offsets(self, offsets: range | Offsets) -> pa.Array:
+        count = len(offsets)
+        if not isinstance(offsets, range):
+            return pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(offsets)])
+        if count > len(self._row_numbers):
+            self._row_numbers = np.arange(max(count, _MIN_CACHED_ROWS), dtype=np.int64)
+        # Arrow's memory pool reuses pages, whereas the kernel would have to clear new ones for NumPy.
+        memory = pa.allocate_buffer(8 * count)
+        np.add(self._row_numbers[:count], offsets.start, out=np.frombuffer(memory, np.int64))
+        return pa.Array.from_buffers(pa.int64(), count, [None, memory])
+
+    def _constant(self, field: pa.Field, value: object, count: int) -> pa.Array:
+        cached_value, array = self._constants.get(field.name, (None, None))
+        if array is None or cached_value != value or len(array) < count:
+            array = _repeat(value, field.type, max(count, _MIN_CACHED_ROWS))
+            self._constants[field.name] = value, array
+        return array.slice(0, count)
+
+
+def _repeat(value: Any, arrow_type: pa.DataType, count: int) -> pa.Array:
+    """Returns a constant int32 or string array. `pa.scalar` would import pandas, which takes a second."""
+    if not isinstance(value, str):
+        return pa.Array.from_buffers(arrow_type, count, [None, pa.py_buffer(np.full(count, value, np.int32))])
+    text = value.encode()
+    ends = pa.py_buffer(np.array([0, len(text)], np.int32))
+    return pa.repeat(pa.Array.from_buffers(arrow_type, 1, [None, ends, pa.py_buffer(text)])[0], count)
+
+
+def to_dataframe(table: pa.Table) -> Any:
+    """Converts a table to a `pandas.DataFrame` without changing a value.
+
+    Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
+    it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
+    nullable dtypes, and the affected nested columns hold Python objects.
+    """
+    import pandas as pd  # The import takes a second, and many consumers do not need it.
+
+    frame = table.to_pandas()
+    for index, column in enumerate(table.columns):
+        if column.null_count and column.type in _nullable_dtypes():
+            frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))
+        elif pa.types.is_nested(column.type) and not all(map(_is_exact_in_numpy, column.chunks)):
+            frame.isetitem(index, pd.Series(column.to_pylist(), dtype=object))
+    return frame
+
+
+def _is_exact_in_numpy(array: pa.Array) -> bool:
+    """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
+    kind, types = array.type, pa.types
+    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+        return _is_exact_in_numpy(array.values)
+    if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
+        return not array.null_count
+    return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+
+
+@functools.cache
+def _nullable_dtypes() -> dict[pa.DataType, Any]:
+    import pandas as pd
+
+    return {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int8(): pd.Int8Dtype(),
+        pa.int16(): pd.Int16Dtype(),
+        pa.int32(): pd.Int32Dtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint8(): pd.UInt8Dtype(),
+        pa.uint16(): pd.UInt16Dtype(),
+        pa.uint32(): pd.UInt32Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }
