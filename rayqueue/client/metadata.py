@@ -46,6 +46,7 @@ T = TypeVar("T")
 SLOW_RESPONSE_S = 1.0
 # A background refresh is sent without backoff if the previous one is at least this old.
 BACKOFF_RESET_S = 1.0
+FAILED_BROKER_DELAY_S = 10.0
 
 
 class PartitionQuery(NamedTuple):
@@ -114,8 +115,7 @@ class ClusterMetadata:
         self._bootstrap = [] if servers == "auto" else _bootstrap_endpoints(servers)
         self._discover = discover
         self._discovery: Future[tuple[str, Security]] | None = None
-        self._preferred_broker: Endpoint | None = None
-        self._failed_brokers: set[Endpoint] = set()
+        self._broker_turns: dict[Endpoint, float] = {}
 
         self._max_age = network.config.metadata_max_age_ms / 1000
         self._refreshed_at: dict[str, float] = {}
@@ -289,7 +289,7 @@ class ClusterMetadata:
                 except (BrokerNotAvailable, RequestTimeout) as error:
                     failure = BrokerNotAvailable(f"{unreachable} The last error was: {error}")
                     failure.__cause__ = error
-                    self._failed_brokers.add(endpoint)
+                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
                     self.scheduler.record_error(failure)
                     continue
                 try:
@@ -297,10 +297,9 @@ class ClusterMetadata:
                         accept(response)
                 except BrokerNotAvailable as error:
                     failure = error
-                    self._failed_brokers.add(endpoint)
+                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
                     continue
-                self._preferred_broker = endpoint
-                self._failed_brokers.discard(endpoint)
+                self._broker_turns[endpoint] = self.scheduler.now()
                 return response
             timeout = min(2 * timeout, max(timeout, self.network.request_timeout))
             raise failure
@@ -308,11 +307,14 @@ class ClusterMetadata:
         return await self.network.retry(try_all)
 
     def _broker_endpoints(self) -> list[Endpoint]:
-        """Returns the brokers to try. The last one that responded comes first, and those that failed come last."""
+        """Returns the brokers in the order in which to try them. Those that have recently failed come last.
+
+        The brokers take turns, because one that is cut off from the coordinators keeps responding with old metadata.
+        """
         alive = [Endpoint(-1, broker.host, broker.port, "") for broker in self.brokers if broker.alive]
         endpoints = list(dict.fromkeys([*alive, *self._bootstrap]))
         self.network.random.shuffle(endpoints)
-        endpoints.sort(key=lambda endpoint: (endpoint in self._failed_brokers, endpoint != self._preferred_broker))
+        endpoints.sort(key=lambda endpoint: self._broker_turns.get(endpoint, -math.inf))
         return endpoints
 
     # Requests to the coordinator and to leaders
