@@ -7,9 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 import time
+import weakref
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -17,6 +21,7 @@ from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
 
 import pyarrow as pa
 
+from rayqueue.client.accumulator import OnDelivery
 from rayqueue.client.admin_core import AdminCore, admin_settings
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -53,17 +58,29 @@ from rayqueue.client.descriptions import (
     TopicDescription,
 )
 from rayqueue.client.drivers import AsyncioDriver, resolve
+from rayqueue.client.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
+from rayqueue.client.producer_core import ProducerCore, WouldBlock
 from rayqueue.client.scheduler import Operation
+from rayqueue.client.serialization import Headers
 from rayqueue.client.subscription_state import Subscription
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.message import Message
-from rayqueue.types import TopicPartition, Watermarks
+from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
+from rayqueue.types import RecordMetadata, TopicPartition, Watermarks
 
-__all__ = ["AdminClient", "Consumer"]
+__all__ = ["AdminClient", "Consumer", "Producer"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+log = logging.getLogger("rayqueue.producer")
+
+# Larger batches are converted and partitioned on the loop's executor.
+_MAX_INLINE_TABLE_BYTES = 512 * 1024
+_MAX_INLINE_ROWS = 100
+# A task that produces without ever waiting yields to the loop after this many calls.
+_CALLS_PER_YIELD = 1000
 
 
 class AdminClient:
@@ -573,3 +590,210 @@ class Consumer:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
+
+
+class _LoopCallbacks:
+    """Runs delivery callbacks on the event loop, outside the producer's core."""
+
+    def __init__(self, driver: AsyncioDriver) -> None:
+        self.started = False
+        self._driver = driver
+
+    def start(self) -> None:
+        self.started = True
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        loop = self._driver.loop
+        if loop is None or loop.is_closed():
+            self._run(callback)  # The producer was never closed, and its records have just failed.
+        else:
+            loop.call_soon(self._run, callback)
+
+    def stop(self) -> None:
+        pass
+
+    @staticmethod
+    def _run(callback: Callable[[], object]) -> None:
+        try:
+            callback()
+        except Exception:
+            log.exception("A delivery callback raised an exception. The record is not affected.")
+
+
+class Producer(BaseProducer[AsyncioDriver]):
+    """Writes records to topics, like `rayqueue.Producer`.
+
+    Use the producer in an `async with` block or await `close`. It can deliver records only while its event loop runs.
+    If it is never closed, it warns with the number of its undelivered records.
+
+    If you cancel `produce` or `produce_batch`, the producer has not accepted the records. The exception is a table
+    that exceeds `buffer.memory`, of which the first rows may have been accepted. Calls for one topic are accepted in
+    the order in which they start.
+
+    Args:
+        config: Producer settings by their dotted Kafka names, such as `{"linger.ms": 5}`.
+        **settings: The same settings as keyword arguments, such as `linger_ms=5`.
+
+    Raises:
+        ConfigError: A setting is unknown, is invalid, or contradicts another setting.
+    """
+
+    def _open(self) -> None:
+        driver = AsyncioDriver(self._config)
+        context = FutureContext(_LoopCallbacks(driver), driver.bind)
+        core = ProducerCore(self._config, driver.metadata, driver.lock, context, AsyncRecordFuture)
+        driver.manage(self, core.close_abandoned)
+        self._finalizer = weakref.finalize(self, _warn_if_undelivered, driver, core)
+        # For each topic with calls that must wait, the futures that give those calls their turn.
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
+        self._calls_until_yield = _CALLS_PER_YIELD
+        self._core, self._driver = core, driver
+
+    def _bind(self) -> None:
+        self._reopen_after_fork()
+        self._core.check_open()
+        self._driver.bind()
+
+    async def produce(
+        self,
+        topic: str,
+        value: Any = None,
+        key: Any = None,
+        partition: int | None = None,
+        headers: Headers | None = None,
+        timestamp: int | datetime | None = None,
+        on_delivery: OnDelivery | None = None,
+    ) -> AsyncRecordFuture:
+        """Queues one record, and returns a future that you can await for its acknowledgement.
+
+        The call waits only for metadata and for buffer space. `on_delivery` runs on the event loop. `send` is an alias
+        of this method. See `rayqueue.Producer.produce`.
+        """
+        driver = self._driver
+        if driver.loop is not asyncio.get_running_loop() or driver.forked:
+            self._bind()
+        self._calls_until_yield -= 1
+        if self._calls_until_yield > 0 and not (self._waiting and str(topic) in self._waiting):
+            try:
+                return self._core.produce(topic, value, key, partition, headers, timestamp, on_delivery)  # type: ignore[return-value]
+            except WouldBlock as blocked:
+                call = blocked.resume
+        else:
+            call = partial(self._core.produce, topic, value, key, partition, headers, timestamp, on_delivery)
+        async with self._in_order(topic) as deadline:
+            return await self._call(call, deadline)  # type: ignore[no-any-return]
+
+    send = produce
+
+    async def send_and_wait(
+        self,
+        topic: str,
+        value: Any = None,
+        key: Any = None,
+        partition: int | None = None,
+        headers: Headers | None = None,
+        timestamp: int | datetime | None = None,
+    ) -> RecordMetadata:
+        """Produces one record and waits for its acknowledgement. If you cancel the call, it may still be written."""
+        return await (await self.produce(topic, value, key, partition, headers, timestamp))
+
+    async def produce_batch(
+        self, topic: str, data: Any, key_column: str | None = None, partition: int | None = None
+    ) -> AsyncBatchFuture:
+        """Queues a table, and returns a future that you can await for the acknowledgements of all rows.
+
+        Large tables are converted on the loop's executor, where serializers and the partitioner then also run. Do not
+        modify the data before the call returns. See `rayqueue.Producer.produce_batch`.
+        """
+        self._bind()
+        core = self._core
+        self._calls_until_yield -= _CALLS_PER_YIELD // 10
+        if isinstance(data, (pa.Table, pa.RecordBatch)):
+            inline = data.get_total_buffer_size() <= _MAX_INLINE_TABLE_BYTES
+        else:
+            inline = isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
+        async with self._in_order(topic) as deadline:
+            state, partition = await self._call(partial(core.find_topic, topic, partition), deadline)
+            prepare = partial(core.prepare_table, state, data, key_column, partition)
+            batches = prepare() if inline else await asyncio.to_thread(prepare)
+            for batch in batches:
+                if inline:
+                    batch.partition()
+                else:
+                    await asyncio.to_thread(batch.partition)
+                await self._call(partial(core.append, batch), deadline if batch is batches[0] else None)
+        return AsyncBatchFuture(topic, batches)
+
+    @asynccontextmanager
+    async def _in_order(self, topic: str) -> AsyncIterator[float]:
+        """Waits until the earlier calls for a topic have finished, and yields the deadline from `max.block.ms`."""
+        deadline = time.monotonic() + self._config.max_block_ms / 1000
+        waiting = self._waiting.setdefault(str(topic), deque())
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiting.append(turn)
+        try:
+            if waiting[0] is not turn:
+                await turn
+            elif self._calls_until_yield <= 0:
+                self._calls_until_yield = _CALLS_PER_YIELD
+                await asyncio.sleep(0)
+            yield deadline
+        finally:
+            waiting.remove(turn)
+            if waiting:
+                resolve(waiting[0])
+            else:
+                del self._waiting[str(topic)]
+
+    async def _call(self, call: Callable[[], Any], deadline: float | None) -> Any:
+        """Makes a call of the core. If it would block, waits until the deadline at most, and resumes it."""
+        while True:
+            try:
+                return call()
+            except WouldBlock as blocked:
+                wait, call = blocked.wait, blocked.resume
+            await self._driver.run(wait(None if deadline is None else max(0.0, deadline - time.monotonic())))
+
+    async def flush(self, timeout: float | None = None) -> int:
+        """Waits for all accepted records, and returns how many are still in flight. See `rayqueue.Producer.flush`."""
+        return await self._finish(self._core.flush, timeout_seconds(timeout))
+
+    async def close(self, timeout: float | None = None) -> int:
+        """Flushes and closes the producer, and returns the number of undelivered records.
+
+        Cancelling the call has the effect of an expired timeout. See `rayqueue.Producer.close`.
+        """
+        seconds = timeout_seconds(timeout)
+        self._core.reject_new_records()
+        self._finalizer.detach()
+        try:
+            return await self._finish(self._core.close, seconds)
+        except asyncio.CancelledError:
+            self._driver.close()
+            raise
+
+    async def _finish(self, method: Callable[[float | None], Operation[int]], timeout: float | None) -> int:
+        if self._driver.forked or self._driver.scheduler.stopped:
+            return len(self)
+        try:
+            return await self._driver.run(method(timeout))
+        except ClientClosed:  # A concurrent `close` has given every record its outcome.
+            return 0
+
+    async def __aenter__(self) -> Producer:
+        self._bind()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Flushes and closes the producer. After a cancellation, it waits at most three seconds for the flush."""
+        await self.close(INTERRUPTED_FLUSH_S if kind is not None and not issubclass(kind, Exception) else None)
+
+
+def _warn_if_undelivered(driver: AsyncioDriver, core: ProducerCore) -> None:
+    undelivered = 0 if driver.forked else core.accumulator.undelivered()
+    if undelivered:
+        # Python hides a `ResourceWarning` by default, and these records may be lost.
+        log.warning("An asyncio producer with %d undelivered records was not closed", undelivered)
+        warn_not_closed(undelivered)

@@ -1,45 +1,136 @@
-"""The `Producer` class."""
+"""The blocking `Producer`."""
 
 from __future__ import annotations
 
+import logging
+import queue
+import threading
+import time
 import warnings
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from datetime import datetime
-from threading import get_ident
-from time import time_ns
+from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, Generic, TypeVar
 
-import numpy as np
-
+from rayqueue.client.accumulator import OnDelivery, TopicBatch
 from rayqueue.client.arguments import timeout_seconds
-from rayqueue.client.producer.batches import Destination
-from rayqueue.client.producer.core.accumulator import RECORD_OVERHEAD, Chunk
-from rayqueue.client.producer.encoding.dicts import Encoding
-from rayqueue.client.producer.encoding.records import Headers, header_pairs, timestamp_ms
-from rayqueue.client.producer.encoding.serializers import serializer
-from rayqueue.client.producer.encoding.tables import too_large
-from rayqueue.client.producer.future import BatchFuture, OnDelivery, RecordFuture, tells
-from rayqueue.client.producer.pipeline import Pipeline
-from rayqueue.client.producer.topics import ProducerTopic, call_partitioner
+from rayqueue.client.drivers import BlockingDriver, Driver
+from rayqueue.client.futures import BatchFuture, FutureContext, RecordFuture
+from rayqueue.client.idempotence import FixedIdentity
+from rayqueue.client.producer_core import ProducerCore, WouldBlock
+from rayqueue.client.scheduler import Operation
+from rayqueue.client.serialization import Headers, make_serializer
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
-from rayqueue.errors import RecordTooLarge, SchemaMismatch, SerializationError, UnknownTopicOrPartition
+from rayqueue.errors import ClientClosed
 
-_NS_PER_MS = 1_000_000
-_INTERRUPTED_FLUSH_S = 3.0
-# Errors of a record that does not fit what is known of its topic.
-_REFUSALS = (RecordTooLarge, SchemaMismatch, SerializationError)
+log = logging.getLogger("rayqueue.producer")
+
+DriverT = TypeVar("DriverT", bound=Driver)
+
+# The time that a `with` block waits for the flush after Ctrl-C or a cancellation.
+INTERRUPTED_FLUSH_S = 3.0
 
 
-class Producer:
+class BaseProducer(ABC, Generic[DriverT]):
+    """The settings and the life cycle that the blocking and the asyncio producer share."""
+
+    _driver: DriverT
+    _core: ProducerCore
+
+    def __init__(self, config: Mapping[str, Any] | None = None, **settings: Any) -> None:
+        self._settings = merge(config, settings)
+        self._config = ProducerConfig.parse(self._settings)
+        # An invalid serializer must be rejected before the driver starts a thread.
+        make_serializer(self._config.key_serializer, "key")
+        make_serializer(self._config.value_serializer, "value")
+        if self._config.idempotence_lost:
+            log.warning(
+                "The producer is not idempotent because of %s, so retries may duplicate or reorder records. Omit "
+                "that setting, or set enable.idempotence=False to silence this warning.",
+                self._config.idempotence_lost,
+            )
+        self._open()
+
+    @abstractmethod
+    def _open(self) -> None:
+        """Creates the driver and the core."""
+
+    def _reopen_after_fork(self) -> None:
+        """Gives a forked child its own connections and producer id. The inherited records belong to the parent."""
+        driver = self._driver
+        if driver.forked:
+            with driver.lock:
+                if driver is self._driver and self._core.sender.error is None:
+                    self._open()
+
+    def __len__(self) -> int:
+        """Returns the number of records that have been neither acknowledged nor failed."""
+        return 0 if self._driver.forked else self._core.accumulator.undelivered()
+
+    def __bool__(self) -> bool:
+        """Returns `True`, even if `len` is 0."""
+        return True
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._settings,)
+
+    def __repr__(self) -> str:
+        state = "" if self._core.sender.error is None else "closed, "
+        acks = "all" if self._config.acks == -1 else self._config.acks
+        return f"<Producer {state}to {self._config.bootstrap_servers}, acks={acks}>"
+
+
+class _CallbackThread:
+    """Runs callbacks on a thread of their own, so that a slow callback never delays an acknowledgement."""
+
+    def __init__(self) -> None:
+        self.started = False
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._running = threading.Lock()
+        self._thread_id: int | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is a callback."""
+        return threading.get_ident() == self._thread_id
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="rayqueue-producer-callbacks", daemon=True).start()
+        self.started = True
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        self._queue.put(callback)
+
+    def stop(self) -> None:
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        if not self._running.acquire(blocking=False):
+            return  # Concurrent or interrupted callers have started a second thread.
+        self._thread_id = threading.get_ident()
+        while (callback := self._queue.get()) is not None:
+            try:
+                callback()
+            except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
+                log.exception("A delivery callback raised an exception. The record is not affected.")
+            del callback  # The callback may hold the last reference to the producer.
+
+
+class Producer(BaseProducer[BlockingDriver]):
     """Writes records to topics.
 
     By default the producer is idempotent and waits for all in-sync replicas (`acks=all`). It retries failed requests
     without creating duplicates or changing the order of records (KIP-98).
 
-    A producer is thread-safe. It connects when you produce the first record. Use it in a `with` block or call `close`,
-    so that buffered records are delivered before your program ends.
+    A producer is thread-safe. It connects when you produce the first record. Use it in a `with` block or call `close`.
+    If it is garbage collected or the process exits first, it delivers its records for at most `request.timeout.ms`,
+    and then fails the remaining ones and logs their number.
+
+    `len(producer)` is the number of records that have no outcome yet. You can pickle a producer, which copies only its
+    settings, and you can keep using it in a forked child. Only the parent sends the records from before the fork.
 
     Args:
         config: Producer settings by their dotted Kafka names, such as `{"linger.ms": 5}`.
@@ -49,20 +140,16 @@ class Producer:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
     """
 
-    def __init__(self, config: Mapping[str, Any] | None = None, **settings: Any) -> None:
-        self._config = ProducerConfig.parse(merge(config, settings))
-        self._serialize_value = serializer(self._config.value_serializer, "value")
-        self._serialize_key = serializer(self._config.key_serializer, "key")
-        self._encoding = Encoding(
-            None if self._config.value_serializer is None else self._serialize_value,
-            None if self._config.key_serializer is None else self._serialize_key,
-        )
-        self._pipeline = Pipeline(self._config)
-        # What the hot path touches.
-        self._fast = self._pipeline.buffer.accumulator.fast
-        self._lock = self._pipeline.buffer.lock
+    _identity: FixedIdentity | None = None
 
-    # --- records ---------------------------------------------------------------------------------------------------
+    def _open(self) -> None:
+        driver, callbacks = BlockingDriver(self._config, "rayqueue-producer"), _CallbackThread()
+        with driver.lock:
+            context = FutureContext(callbacks, driver.check_can_wait)
+            core = ProducerCore(self._config, driver.metadata, driver.lock, context, identity=self._identity)
+        driver.manage(self, core.close_abandoned)
+        driver.on_fork(core.topics.clear)  # The child's first record then would block, and `produce` reopens.
+        self._core, self._callbacks, self._driver = core, callbacks, driver
 
     def produce(
         self,
@@ -105,129 +192,20 @@ class Producer:
             BrokerNotAvailable: No broker could be reached within `max.block.ms`.
             RequestTimeout: The topic's metadata did not arrive within `max.block.ms`.
         """
-        chunk: Chunk | None
         try:
-            chunk = self._fast[topic]
-        except (KeyError, TypeError):
-            chunk = None  # `_produce` is called below: here its errors would be chained to this one
-        if (
-            chunk is None
-            or type(value) is not bytes
-            or chunk.owner != get_ident()
-            or partition is not None
-            or headers is not None
-            or timestamp is not None
-            or on_delivery is not None
-        ):
-            return self._produce(topic, value, key, partition, headers, timestamp, on_delivery)
-        # This thread owns the chunk: see client.producer.core.accumulator for why no lock is needed.
-        size = len(value) + RECORD_OVERHEAD
-        keys = chunk.keys
-        if key is not None:
-            if keys is None or type(key) is not bytes:
-                return self._produce(topic, value, key)
-            size += len(key)
-        room = chunk.room - size
-        if room < 0 or size > chunk.limit:
-            return self._produce(topic, value, key)
-        values = chunk.values
-        index = len(values)
-        try:
-            if keys is not None:
-                keys.append(key)
-            chunk.times.append(time_ns())
-            chunk.room = room
-            values.append(value)
-        except BaseException:
-            self._take_back(chunk, index)
-            raise
-        if chunk.closed and self._missed(chunk, index):
-            return self._produce(topic, value, key)
-        return RecordFuture(chunk.receipt, index)
+            return self._core.produce(topic, value, key, partition, headers, timestamp, on_delivery)
+        except WouldBlock as blocked:
+            resume = blocked.resume
+        if self._driver.forked:
+            self._reopen_after_fork()
+            return self.produce(topic, value, key, partition, headers, timestamp, on_delivery)
+        return self._call(resume)  # type: ignore[no-any-return]
 
     send = produce
 
-    def _produce(
-        self,
-        name: str,
-        value: Any,
-        key: Any,
-        partition: int | None = None,
-        headers: Headers | None = None,
-        timestamp: int | datetime | None = None,
-        on_delivery: OnDelivery | None = None,
-    ) -> RecordFuture:
-        """`produce` of all that is not plain bytes, of a chunk's first record, and when memory is short."""
-        pipeline = self._pipeline
-        pipeline.check_open()
-        topic = pipeline.topic(name)
-        delivery = None if on_delivery is None else tells(on_delivery)
-        time_at = time_ns() if timestamp is None else timestamp_ms(timestamp) * _NS_PER_MS
-        try:
-            if topic.typed:
-                value, size, key = self._check_row(topic, value, key, headers)
-            else:
-                value, key = self._serialize_value(value), self._serialize_key(key)
-                size = RECORD_OVERHEAD + (len(value) if value is not None else 0) + (len(key) if key is not None else 0)
-            pairs = None
-            if headers is not None:
-                pairs = header_pairs(headers)
-                size += sum(len(name.encode()) + len(data or b"") for name, data in pairs)
-            if size > topic.record_max:
-                raise too_large("the record", size, topic.record_max, name)
-        except _REFUSALS:
-            pipeline.look_soon(topic)
-            raise
-        number = self._partition(topic, key, partition)
-        column = None if topic.typed else key
-        receipt, index = pipeline.add_record(topic, value, column, time_at, pairs, number, size)
-        future = RecordFuture(receipt, index)
-        if delivery is not None:
-            receipt.on_delivery(index, delivery, future)
-        return future
-
-    def _missed(self, chunk: Chunk, index: int) -> bool:
-        """Whether the chunk was closed before the record got in."""
-        with self._lock:
-            return index >= chunk.count
-
-    def _take_back(self, chunk: Chunk, index: int) -> None:
-        """Ctrl-C between two columns: the record was not taken. (If the chunk is closed, it is behind its end.)"""
-        with self._lock:
-            if not chunk.closed:
-                chunk.truncate(index)
-
-    def _check_row(self, topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], int, Any]:
-        """A copy of a typed topic's row, its size and its key."""
-        row, size = topic.checker.check(row)
-        if headers is not None:
-            raise SchemaMismatch(
-                f"Topic {topic.name!r} is typed and does not support headers. Store them in a column instead."
-            )
-        own = row.get(topic.key_column) if topic.key_column is not None else None
-        if key is not None and key != own:
-            where = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
-            raise SchemaMismatch(f"Topic {topic.name!r} is typed and {where}. Omit the key argument.")
-        return row, RECORD_OVERHEAD + size, row.get(topic.route_column) if topic.route_column is not None else None
-
-    def _partition(self, topic: ProducerTopic, key: Any, partition: int | None) -> int:
-        """The partition chosen by the caller or its own partitioner; -1: left to the topic."""
-        if partition is None:
-            return -1 if topic.function is None else call_partitioner(topic, key)
-        if isinstance(partition, bool) or not isinstance(partition, (int, np.integer)) or partition < 0:
-            raise UnknownTopicOrPartition(f"partition must be a non-negative integer or None, not {partition!r}.")
-        if partition >= topic.partitions:
-            self._pipeline.refresh_topic(topic)
-        if partition >= topic.partitions:
-            raise UnknownTopicOrPartition(
-                f"Topic {topic.name!r} has partitions 0 to {topic.partitions - 1}, not {partition}. To add "
-                f"partitions, run `rayqueue topic add-partitions {topic.name} TOTAL`."
-            )
-        return int(partition)
-
-    # --- tables ----------------------------------------------------------------------------------------------------
-
-    def produce_batch(self, topic: str, data: Any, key_column: str | None = None) -> BatchFuture:
+    def produce_batch(
+        self, topic: str, data: Any, key_column: str | None = None, partition: int | None = None
+    ) -> BatchFuture:
         """Queues a table of records for sending and returns without waiting for the acknowledgements.
 
         Each row becomes one record. Rows with a key go to the key's partition. If no row has a key, the whole table
@@ -238,15 +216,21 @@ class Producer:
         column without a time zone is taken as UTC. A naive `datetime` in a dict is taken as local time.
 
         Arrow data is not copied. Do not modify the memory behind it, such as a NumPy array, until the future is done.
-        You can modify a list, or a DataFrame that is not backed by Arrow, as soon as the call returns.
+        You can modify a list, a dict of NumPy arrays, or a DataFrame that is not backed by Arrow, as soon as the call
+        returns.
+
+        A table that fits into `buffer.memory` is accepted as a whole or not at all. A larger one is accepted in parts,
+        and the call waits for the earlier parts without the limit of `max.block.ms`.
 
         Args:
             topic: The name of the topic.
-            data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, list of dicts, or any object with the
-                Arrow stream interface. For a typed topic, it has the topic's columns. For an untyped topic, it has a
-                `value` column and optionally `key`, `headers` and `timestamp`. The columns `topic`, `partition`,
-                `offset` and `timestamp_type` are ignored. Serializers apply only to a list of dicts.
+            data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, dict of NumPy arrays, list of dicts, or
+                any object with the Arrow stream interface. For a typed topic, it has the topic's columns. For an
+                untyped topic, it has a `value` column and optionally `key`, `headers` and `timestamp`. The columns
+                `topic`, `partition`, `offset` and `timestamp_type` are ignored. Serializers apply only to a list of
+                dicts. The further dimensions of a NumPy array become nested lists.
             key_column: For an untyped topic, the column to use as the key instead of `key`.
+            partition: The partition for all rows, regardless of their keys. By default the partitioner chooses.
 
         Returns:
             One future for the whole table.
@@ -255,40 +239,37 @@ class Producer:
             SchemaMismatch: A column is missing, is unknown, or cannot be cast without loss.
             SerializationError: A key, value or timestamp cannot be converted.
             RecordTooLarge: A row exceeds the topic's `max.message.bytes`. No row was sent.
-            UnknownTopicOrPartition: The topic does not exist.
+            UnknownTopicOrPartition: The topic or the partition does not exist.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
         """
-        pipeline = self._pipeline
-        pipeline.check_open()
-        state = pipeline.topic(topic)
-        try:
-            encoding = self._encoding if key_column is None else self._encoding._replace(key_column=key_column)
-            batch = state.fit(data, key_column, encoding)
-        except _REFUSALS:
-            pipeline.look_soon(state)
-            raise
-        return pipeline.add_table(state, batch, *self._routes(state, batch))
+        self._reopen_after_fork()
+        state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        return self._append_table(topic, self._core.prepare_table(state, data, key_column, partition))
 
-    def _routes(self, topic: ProducerTopic, batch: Any) -> tuple[Destination | None, Any]:
-        """Where the rows of a table go: `whole` and `explicit` of its pieces."""
-        keyed = (
-            topic.route_column is not None
-            and batch.column(batch.schema.get_field_index(topic.route_column)).null_count < batch.num_rows
-        )
-        if topic.function is None:
-            return (None if keyed and topic.partitioner.uses_keys else Destination()), None
-        if not keyed:
-            return Destination(call_partitioner(topic, None)), None
-        keys = batch.column(batch.schema.get_field_index(topic.route_column)).to_pylist()
-        explicit = np.array([call_partitioner(topic, key) for key in keys], dtype=np.int64)
-        return None, explicit
+    def _append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
+        for batch in batches:
+            batch.partition()
+            # Once a part has been accepted, `BufferFull` would be misleading. The delivery timeout bounds the wait.
+            self._call(partial(self._core.append, batch), bounded=batch is batches[0])
+        return BatchFuture(topic, batches)
 
-    # --- the rest --------------------------------------------------------------------------------------------------
+    def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
+        """Makes a call of the core. If it would block, waits for at most `max.block.ms` in total, and resumes it."""
+        deadline = time.monotonic() + self._config.max_block_ms / 1000
+        while True:
+            try:
+                return call()
+            except WouldBlock as blocked:
+                wait, call = blocked.wait, blocked.resume
+            self._driver.run(wait(max(0.0, deadline - time.monotonic()) if bounded else None))
 
     def flush(self, timeout: float | None = None) -> int:
         """Sends all buffered records and waits for their acknowledgements and callbacks.
 
         This method does not raise delivery errors. Check the futures, or use `on_delivery`.
+
+        You can call it in a delivery callback, where it does not wait for other callbacks, and in a signal handler. If
+        the handler has interrupted the producer while it was sending, the call starts the flush and returns at once.
 
         Args:
             timeout: The maximum time to wait, in seconds. With `None` or a negative value, the call waits until every
@@ -297,8 +278,7 @@ class Producer:
         Returns:
             The number of records that are still in flight.
         """
-        self._pipeline.cluster.check_process()
-        return self._pipeline.flush(timeout_seconds(timeout))
+        return self._finish(self._core.flush, timeout_seconds(timeout))
 
     def poll(self, timeout: float = 0) -> int:
         """Returns 0 immediately. It exists for compatibility with confluent-kafka, where it runs the callbacks."""
@@ -307,42 +287,51 @@ class Producer:
     def close(self, timeout: float | None = None) -> int:
         """Flushes the producer and closes its connections. Further calls have no effect.
 
+        Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers, the rules of `flush` apply.
+
         Args:
             timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.
 
         Returns:
-            The number of records that were not delivered within the timeout. Their futures fail.
+            The number of records that were not delivered within the timeout. Their futures fail with `ClientClosed`.
         """
-        return self._pipeline.close(timeout_seconds(timeout))
+        seconds = timeout_seconds(timeout)
+        self._core.reject_new_records()
+        return self._finish(self._core.close, seconds)
+
+    def _finish(self, method: Callable[[float | None, bool], Operation[int]], timeout: float | None) -> int:
+        """Runs the core's `flush` or `close`, and waits for it unless that would deadlock."""
+        driver = self._driver
+        if driver.forked or driver.scheduler.stopped:
+            return len(self)
+        operation = method(timeout, not self._callbacks.is_current)
+        if not driver.can_wait:
+            driver.submit(operation)
+            return len(self)
+        try:
+            return driver.run(operation)
+        except ClientClosed:  # A concurrent `close` has given every record its outcome.
+            return 0
 
     def __enter__(self) -> Producer:
-        self._pipeline.check_open()
+        self._core.check_open()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Flushes and closes the producer. After Ctrl-C, it waits at most three seconds for the flush."""
-        interrupted = kind is not None and not issubclass(kind, Exception)
-        self.close(_INTERRUPTED_FLUSH_S if interrupted else None)
+        self.close(INTERRUPTED_FLUSH_S if kind is not None and not issubclass(kind, Exception) else None)
 
     def __del__(self) -> None:
-        pipeline = getattr(self, "_pipeline", None)
-        if pipeline is None or pipeline.is_forked or pipeline.is_closed:
-            return
-        left = pipeline.buffer.undelivered()
-        if left:
-            warnings.warn(
-                f"A Producer was garbage collected with {left} undelivered records. Call close(), or use a with block.",
-                ResourceWarning,
-                stacklevel=2,
-            )
-        pipeline.close_when_flushed()
+        if hasattr(self, "_driver") and self._core.sender.error is None and (undelivered := len(self)):
+            warn_not_closed(undelivered)
 
-    def __reduce__(self) -> Any:
-        raise TypeError("A Producer cannot be pickled. Create it in the process that uses it.")
 
-    def __repr__(self) -> str:
-        state = "closed, " if self._pipeline.is_closed else ""
-        acks = "all" if self._config.acks == -1 else self._config.acks
-        return f"<Producer {state}to {self._config.bootstrap_servers}, acks={acks}>"
+def warn_not_closed(undelivered: int) -> None:
+    """Warns about a producer that was abandoned with undelivered records."""
+    warnings.warn(
+        f"A Producer with {undelivered} undelivered records was not closed. Call close(), or use a with block.",
+        ResourceWarning,
+        stacklevel=3,
+    )

@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from rayqueue.client.producer.encoding.values import exact_array
+from rayqueue.client.coercion import exact_array
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.schemas import TIMESTAMP_TYPE, leaf_types
 

@@ -22,7 +22,7 @@ from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from rayqueue.client.producer.future import BatchFuture, RecordFuture
+    from rayqueue.client.futures import BatchFuture, RecordFuture
     from rayqueue.producer import Producer
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.

@@ -317,6 +317,7 @@ class Driver(ABC):
         self._tls_context: Future[ssl.SSLContext] | None = None
         self._close_abandoned: Callable[[], Operation[Any]] | None = None
         self._abandoned = False
+        self._fork_callbacks: list[Callable[[], object]] = []
         self._finalizer: weakref.finalize[Any, Any] | None = None
 
     @abstractmethod
@@ -376,6 +377,10 @@ class Driver(ABC):
         self._finalizer = weakref.finalize(owner, self.abandon)
         self._finalizer.atexit = False
         _close_at_child_exit()
+
+    def on_fork(self, callback: Callable[[], object]) -> None:
+        """Registers a callback that runs in a forked child, when the driver becomes unusable."""
+        self._fork_callbacks.append(callback)
 
     def abandon(self) -> None:
         """Starts closing the client in the background. It is safe in finalizers."""
@@ -440,6 +445,8 @@ class Driver(ABC):
         for transport in list(self.transports):
             if transport.sock is not None:
                 transport.sock.close()
+        for callback in self._fork_callbacks:
+            callback()
 
 
 class _Call:
@@ -532,6 +539,16 @@ class BlockingDriver(Driver):
         inside = self.lock._is_owned() or threading.get_ident() == self._thread.ident  # type: ignore[attr-defined]
         return not inside and not sys.is_finalizing()
 
+    def check_can_wait(self) -> None:
+        """Raises an error if the I/O thread cannot make progress while the caller waits."""
+        if self.forked:
+            self.check_usable()
+        if not self.can_wait:
+            raise RayQueueError(
+                "This call cannot wait, because a signal handler or a finalizer made it while its thread was "
+                "inside the same client. Set a flag there, and make the call afterwards."
+            )
+
     def run(self, operation: Operation[T], timeout: float | None = None) -> T:
         """Runs an operation on the I/O thread and returns its result. An interrupt cancels the operation.
 
@@ -549,11 +566,7 @@ class BlockingDriver(Driver):
         deadline = math.inf if timeout is None else time.monotonic() + timeout + TIMEOUT_MARGIN_S
         try:
             self.check_usable()
-            if not self.can_wait:
-                raise RayQueueError(
-                    "This call cannot wait, because a signal handler or a finalizer made it while its thread was "
-                    "inside the same client. Set a flag there, and make the call afterwards."
-                )
+            self.check_can_wait()
         except BaseException:
             operation.close()
             raise

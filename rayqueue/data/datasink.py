@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from random import Random
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from ray.data import DataContext, Dataset, Datasink
 from ray.data.block import BlockAccessor
 
-from rayqueue.client.producer.topics import ProducerTopic
+from rayqueue.client.accumulator import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connected
 from rayqueue.data.python_columns import typed_again
@@ -109,8 +108,8 @@ def _check_schema(schema: Any, info: TopicInfo, target: WriteTarget) -> None:
     """
     schema = getattr(schema, "base_schema", schema)
     if isinstance(schema, pa.Schema) and schema.names:
-        topic = ProducerTopic(info, ProducerConfig.parse(target.connection), Random(0))
-        topic.fit(typed_again(schema.empty_table(), topic.schema), target.key_column)
+        topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
+        topic.convert_table(typed_again(schema.empty_table(), topic.schema), target.key_column)
 
 
 def _cause(error: BaseException) -> str:

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from random import Random
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -16,8 +15,8 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 from pyarrow.dataset import HivePartitioning, get_partition_keys
 
+from rayqueue.client.accumulator import ProducerTopic
 from rayqueue.client.arguments import positive_int
-from rayqueue.client.producer.topics import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.archive_directory import facts_of, locate
 from rayqueue.data.connection import connected
@@ -90,9 +89,9 @@ def from_parquet(
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config)
     found, base = locate(path, filesystem)
-    producer_topic = ProducerTopic(info, ProducerConfig.parse(target.connection), Random(0))
+    producer_topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
     # By another rule rows go elsewhere: what one partition had taken would be left out of what another one is to take.
-    rule = f"{target.partitions} {producer_topic.partitioner.strategy} {producer_topic.route_column} {key_column}"
+    rule = f"{target.partitions} {producer_topic.partitioner.strategy} {producer_topic.partition_column} {key_column}"
     files = _files(found, base, rule, load_id, producer_topic.schema)
     _check_schemas(files, producer_topic, key_column)
     chains = _chains(files, target)
@@ -191,7 +190,7 @@ def _check_schemas(files: Sequence[_File], topic: ProducerTopic, key_column: str
         if file.schema not in seen:
             seen.append(file.schema)
             try:
-                topic.fit(pa.Table.from_batches([], file.schema), key_column)
+                topic.convert_table(pa.Table.from_batches([], file.schema), key_column)
             except SchemaMismatch as error:
                 raise SchemaMismatch(f"{file.path}: {error}") from error
 
@@ -222,7 +221,7 @@ def _chains(files: Sequence[_File], target: WriteTarget) -> list[list[_File]]:
 def _check_keys_stay(files: Sequence[_File], topic: ProducerTopic, target: WriteTarget, *, compacted: bool) -> None:
     """An archive's records go back where they were, and a key's later ones where the number of partitions says."""
     had = max((file.archived["partitions"] for file in files if file.archived), default=target.partitions)
-    keyed = topic.route_column if topic.typed else any(file.has_keys for file in files if file.archived)
+    keyed = topic.partition_column if topic.typed else any(file.has_keys for file in files if file.archived)
     if had == target.partitions or not keyed or not topic.partitioner.uses_keys:
         return
     split = (

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.client.producer.encoding.values import exact_array
+from rayqueue.client.coercion import exact_array
 from rayqueue.errors import SchemaMismatch
 
 _EXACT_BELOW = 2.0**53  # floats: of larger whole numbers some are left out

@@ -1,7 +1,8 @@
-"""Where the rows of a write task go: the same partitions for the same rows, however they are cut into tables.
+"""The deterministic assignment of a write task's rows to partitions.
 
-Keyed rows go by the hash of their key, as any producer's. Rows without a key go in stripes: so many to one partition,
-as many to the next. And a row's sequence number is its place among the rows that the task sends to that partition.
+A retried task must send each row to the same partition under the same sequence number, even if its tables have other
+boundaries. A row with a key goes to the key's partition. Rows without a key go to one partition after another, in
+stripes of a fixed length. The sequence number of a row is its position among the task's rows for that partition.
 """
 
 from __future__ import annotations
@@ -10,124 +11,98 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.producer.core.sequences import SEQUENCE_MODULUS, Identity
-from rayqueue.client.producer.encoding.keys import hash_column
-from rayqueue.client.producer.topics import ProducerTopic
+from rayqueue.client.accumulator import ProducerTopic
+from rayqueue.client.idempotence import SEQUENCE_MODULUS, FixedIdentity
+from rayqueue.client.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
 from rayqueue.errors import RecordTooLarge
+from rayqueue.protocol.murmur2 import partition_of
 
-# Few enough that a task with many rows keeps all partitions busy. Many enough that a task with few rows writes to one
-# partition only: each producer costs a partition's leader a few hundred bytes for a day.
+# A large task uses all partitions, and a small task uses only one. That matters because a leader keeps a few hundred
+# bytes for each producer for a day.
 STRIPE_ROWS = 1 << 16
 
-Places = npt.NDArray[np.int64]
 
-
-class Routed(NamedTuple):
-    """Rows, and where they go: all to one partition, or int64 a row."""
+class RoutedRows(NamedTuple):
+    """Rows and their destination, which is one partition for all of them or an array with the partition of each."""
 
     rows: pa.RecordBatch
-    partition: int | None
-    partitions: Places | None = None
+    destination: int | Int64Array
 
 
-class Routing:
-    """Routes the rows of one task, from the first on, and leaves out what its partitions have already.
+class RowRouter:
+    """Routes all rows of one task in order, and omits those that the partitions already have.
 
     Args:
-        topic: whose rule it is.
-        partitions: how many there are to be used: as many as when the job began.
-        identity: whose rows they are. Rows without a key begin at the partition that its producer id says, modulo their
-            number: the tasks of a job, whose ids follow each other, at one after another.
-        partition: where all rows go; None: by their keys and in stripes.
+        topic: The topic, which provides the partitioning strategy and the key column.
+        partition_count: The number of partitions when the job started.
+        identity: The task's producer id and progress. The id selects the partition of the first stripe, so the tasks
+            of a job start at consecutive partitions.
+        partition: The partition for all rows, or None to use keys and stripes.
     """
 
     def __init__(
-        self,
-        topic: ProducerTopic,
-        partitions: int,
-        identity: Identity,
-        partition: int | None = None,
+        self, topic: ProducerTopic, partition_count: int, identity: FixedIdentity, partition: int | None = None
     ) -> None:
         self._topic = topic
-        self._partitions = partitions
-        self._turn = identity.producer_id % partitions
-        self._fixed = partition
-        self._row = 0
-        self._places: Places = np.zeros(partitions, dtype=np.int64)
-        self._starts: Places = np.array(
-            [identity.next_sequences.get(one, 0) for one in range(partitions)], dtype=np.int64
-        )
+        self._partition_count = partition_count
+        self._first_partition = identity.producer_id % partition_count
+        self._fixed_partition = partition
+        self._row_count = 0
+        self._routed = np.zeros(partition_count, dtype=np.int64)
+        self._written = np.array([identity.next_sequences.get(p, 0) for p in range(partition_count)], dtype=np.int64)
 
-    def route(self, batch: pa.RecordBatch) -> Iterator[Routed]:
-        """Routes the next rows (with the topic's log schema), without those that the logs have already.
+    def route(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
+        """Routes the next rows, which have the topic's log schema.
 
         Raises:
-            SchemaMismatch: the key column is of a type that cannot be hashed.
-            RecordTooLarge: more rows for a partition than there are sequence numbers.
+            SchemaMismatch: The keys have a type that cannot be hashed.
+            RecordTooLarge: A partition would receive more rows than there are sequence numbers.
         """
-        by_key = self._by_key(batch)
-        if by_key is not None:
-            yield from self._left(batch, by_key)
-        else:
-            for rows, partition in self._stripes(batch):
-                skipped = self._skipped(partition, rows.num_rows)
-                if skipped < rows.num_rows:
-                    yield Routed(rows.slice(skipped), partition)
-        self._row += batch.num_rows
-        if int(self._places.max()) >= SEQUENCE_MODULUS:
+        topic = self._topic
+        uses_keys = self._fixed_partition is None and topic.partitioner.uses_keys and self._partition_count > 1
+        keys = topic.keys_of(batch) if uses_keys else None
+        yield from self._route_stripes(batch) if keys is None else self._route_keys(batch, keys)
+        self._row_count += batch.num_rows
+        if self._routed.max() >= SEQUENCE_MODULUS:
             raise RecordTooLarge(
                 f"One task cannot write more than {SEQUENCE_MODULUS - 1} rows to a partition. Use smaller blocks."
             )
 
-    def _by_key(self, batch: pa.RecordBatch) -> Places | None:
-        """The partition of each row; None: none of them has a key that counts."""
-        topic, name = self._topic, self._topic.route_column
-        if self._fixed is not None or name is None or not topic.partitioner.uses_keys or self._partitions == 1:
-            return None
-        column = batch.column(batch.schema.get_field_index(name))
-        if column.null_count == batch.num_rows:
-            return None
-        hashes, keyed = hash_column(column, name)
-        targets = topic.partitioner.by_keys(hashes, self._partitions)
-        if keyed is not None:
-            rows = np.flatnonzero(~keyed)
-            targets[rows] = self._unkeyed((self._row + rows) // STRIPE_ROWS)
-        return targets
+    def _stripe_partition(self, stripe: Any) -> Any:
+        """Returns the partition for a stripe number, or for an array of stripe numbers."""
+        if self._fixed_partition is not None:
+            return self._fixed_partition
+        if self._topic.partitioner.strategy == "hash":
+            return partition_of(b"", self._partition_count)
+        return (self._first_partition + stripe) % self._partition_count
 
-    def _unkeyed(self, stripe: Any) -> Any:
-        """The partition of a stripe, or of an array of them."""
-        if self._fixed is not None:
-            return self._fixed
-        only = self._topic.partitioner.only(self._partitions)
-        return (self._turn + stripe) % self._partitions if only is None else stripe * 0 + only
+    def _route_stripes(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
+        start = 0
+        while start < batch.num_rows:
+            stripe, position = divmod(self._row_count + start, STRIPE_ROWS)
+            count = min(batch.num_rows - start, STRIPE_ROWS - position)
+            partition = self._stripe_partition(stripe)
+            skipped = max(0, int(self._written[partition] - self._routed[partition]))
+            self._routed[partition] += count
+            if skipped < count:
+                yield RoutedRows(batch.slice(start + skipped, count - skipped), partition)
+            start += count
 
-    def _stripes(self, batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:
-        at, rows = 0, batch.num_rows
-        while at < rows:
-            stripe, inside = divmod(self._row + at, STRIPE_ROWS)
-            count = min(rows - at, STRIPE_ROWS - inside)
-            yield batch.slice(at, count), int(self._unkeyed(stripe))
-            at += count
-
-    def _skipped(self, partition: int, count: int) -> int:
-        """How many of the next `count` rows of a partition are there."""
-        place = int(self._places[partition])
-        self._places[partition] += count
-        return min(max(int(self._starts[partition]) - place, 0), count)
-
-    def _left(self, batch: pa.RecordBatch, targets: Places) -> Iterator[Routed]:
-        counts = np.bincount(targets, minlength=self._partitions)
-        skipped = np.clip(self._starts - self._places, 0, counts)
-        self._places += counts
+    def _route_keys(self, batch: pa.RecordBatch, keys: pa.Array) -> Iterator[RoutedRows]:
+        partitions = partitions_of_keys(keys, self._partition_count)
+        unkeyed = np.flatnonzero(partitions == UNASSIGNED)
+        partitions[unkeyed] = self._stripe_partition((self._row_count + unkeyed) // STRIPE_ROWS)
+        counts = np.bincount(partitions, minlength=self._partition_count)
+        skipped = np.clip(self._written - self._routed, 0, counts)
+        self._routed += counts
         if skipped.any():
-            # The place of each row among those of its partition in this batch.
-            order = np.argsort(targets, kind="stable")
-            places = np.empty_like(order)
-            places[order] = np.arange(len(order)) - np.repeat(np.cumsum(counts) - counts, counts)
-            left = np.flatnonzero(places >= skipped[targets])
-            batch, targets = batch.take(pa.array(left)), targets[left]
+            # `positions` numbers the rows of each partition within this batch.
+            order = np.argsort(partitions, kind="stable")
+            positions = np.empty_like(order)
+            positions[order] = np.arange(len(order)) - np.repeat(np.cumsum(counts) - counts, counts)
+            remaining = np.flatnonzero(positions >= skipped[partitions])
+            batch, partitions = batch.take(pa.array(remaining)), partitions[remaining]
         if batch.num_rows:
-            yield Routed(batch, None, targets)
+            yield RoutedRows(batch, partitions)

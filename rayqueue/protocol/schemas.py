@@ -28,6 +28,7 @@ RESERVED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp", "time
 MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
 MAX_COLUMNS = 1000
 MAX_DEPTH = 16
+_JOINED_VALUES = 512
 
 
 def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
@@ -178,17 +179,25 @@ def binary_array(values: Sequence[bytes | None]) -> pa.Array:
     count = len(values)
     bitmap, null_count = None, 0
     try:
-        data = b"".join(values)  # type: ignore[arg-type]
+        lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
     except TypeError:
         valid = np.fromiter((value is not None for value in values), np.bool_, count)
         bitmap, null_count = pa.py_buffer(np.packbits(valid, bitorder="little")), count - int(np.count_nonzero(valid))
         values = [value or b"" for value in values]
-        data = b"".join(values)  # type: ignore[arg-type]
-    if len(data) >= 1 << 31:
-        raise RecordTooLarge(f"{len(data)} bytes do not fit into one batch. Lower buffer.memory or send less at once.")
+        lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
+    size = int(lengths.sum())
+    if size >= 1 << 31:
+        raise RecordTooLarge(f"{size} bytes do not fit into one batch. Lower buffer.memory or send less at once.")
     offsets = np.zeros(count + 1, dtype=np.int32)
-    np.cumsum(np.fromiter(map(len, values), np.int32, count), out=offsets[1:])  # type: ignore[arg-type]
-    return pa.Array.from_buffers(pa.binary(), count, [bitmap, pa.py_buffer(offsets), pa.py_buffer(data)], null_count)
+    np.cumsum(lengths, out=offsets[1:])
+    # One large `join` would get new pages from the kernel for each call, while Arrow's allocator reuses its memory.
+    data = pa.allocate_buffer(size)
+    view, position = memoryview(data).cast("B") if size else memoryview(bytearray()), 0
+    for start in range(0, count, _JOINED_VALUES):
+        joined = b"".join(values[start : start + _JOINED_VALUES])  # type: ignore[arg-type]
+        view[position : position + len(joined)] = joined
+        position += len(joined)
+    return pa.Array.from_buffers(pa.binary(), count, [bitmap, pa.py_buffer(offsets), data], null_count)
 
 
 def nulls(rows: int, kind: pa.DataType) -> pa.Array:

@@ -10,12 +10,10 @@ from typing import Any
 import pytest
 
 from rayqueue.client import membership
-from rayqueue.client.producer.core import lanes
 from rayqueue.errors import FencedInstance, UnknownMember
 from rayqueue.protocol.groups import LEAVE_EPOCH
 from rayqueue.raft import raft
 from tests.simulation.quorum.simulation import Simulation as Quorum
-from tests.unit.client.producer.test_delivery_simulation import World as Delivery
 from tests.unit.client.scripted_group import ScriptedClient
 
 Transitions = set[tuple[str, str]]
@@ -52,17 +50,6 @@ def check(module: ModuleType, made: Transitions) -> None:
 def test_raft_role_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
     run = lambda: [Quorum(seed).run() for seed in range(20)]  # noqa: E731
     check(raft, record_transitions(raft.RaftNode, "role", role, run, monkeypatch))
-
-
-def test_producer_batch_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    def run() -> None:
-        for seed in range(5):
-            world = Delivery(seed)
-            for _ in range(250):
-                world.step()
-
-    names = {lanes.WAITING: "waiting", lanes.IN_FLIGHT: "in-flight", lanes.DONE: "done"}
-    check(lanes, record_transitions(lanes.Batch, "state", names.get, run, monkeypatch))
 
 
 def run_random_member(seed: int) -> None:

@@ -14,8 +14,8 @@ import pytest
 import rayqueue
 from rayqueue.client import cluster_client
 from rayqueue.client.cluster_client import SILENCE_MAX_S, ClusterClient
-from rayqueue.client.producer.encoding.records import header_pairs, timestamp_ms
-from rayqueue.client.producer.future import BatchFuture, Receipt, RecordFuture, tells
+from rayqueue.client.serialization import header_pairs, timestamp_ms
+from rayqueue.client.futures import BatchFuture, RecordFuture
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.topic import TopicConfig
@@ -89,8 +89,7 @@ def test_what_asyncio_is_told() -> None:
 
 
 def futures() -> tuple[RecordFuture, BatchFuture]:
-    receipt = Receipt("clicks", lambda callbacks: None)
-    return RecordFuture(receipt, 0), BatchFuture(receipt)
+    return RecordFuture(None, 0), BatchFuture("clicks", [])  # type: ignore[arg-type]
 
 
 def test_a_future_is_not_kafka_pythons() -> None:
@@ -111,13 +110,8 @@ def test_an_address_is_a_setting_like_others() -> None:
 
 
 def test_what_is_pickled_into_a_task_says_what_to_pass_instead() -> None:
-    with (
-        rayqueue.Producer(bootstrap_servers=ADDRESS) as producer,
-        rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer,
-    ):
-        for client in (producer, consumer):
-            with pytest.raises(TypeError):
-                pickle.dumps(client)
+    with rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer, pytest.raises(TypeError):
+        pickle.dumps(consumer)
     for future in futures():
         with pytest.raises(TypeError):
             pickle.dumps(future)
@@ -156,11 +150,6 @@ def test_headers_are_pairs() -> None:
     for headers in (5, "a=1", [("a", 1, 2)]):
         with pytest.raises(SerializationError):
             header_pairs(headers)  # type: ignore[arg-type]
-
-
-def test_a_callback_is_a_function() -> None:
-    with pytest.raises(TypeError):
-        tells(5)  # type: ignore[arg-type]
 
 
 def test_a_wrong_address_is_not_waited_for_in_silence(

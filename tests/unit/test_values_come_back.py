@@ -17,8 +17,7 @@ from hypothesis import strategies as st
 
 from rayqueue.cli.formatting import format_json, table_records
 from rayqueue.cli.json_input import parse_rows
-from rayqueue.client.producer.encoding.rows import RowChecker, rows_to_columns
-from rayqueue.client.producer.encoding.tables import as_table, fit_table
+from rayqueue.client.coercion import RowValidator, TableConverter
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.schemas import leaf_types, typed_log_schema
 
@@ -131,12 +130,12 @@ def moment(value: date) -> datetime:
 
 
 def batch_of(data: Any, schema: pa.Schema) -> pa.Array:
-    return fit_table(as_table(data, schema, "t"), schema, "t", 0, typed=True, key_column=None)["x"]
+    return TableConverter(schema, "t", typed=True).convert(data, 0)["x"]
 
 
 def as_rows(column: pa.Array, schema: pa.Schema) -> pa.Array:
-    sent = [RowChecker(schema, "t").check(row)[0] for row in pa.table({"x": column}).to_pylist()]
-    return rows_to_columns(sent, schema)[0]
+    validator = RowValidator(schema, "t")
+    return validator.to_columns([validator.validate(row)[0] for row in pa.table({"x": column}).to_pylist()])[0]
 
 
 def as_dicts(column: pa.Array, schema: pa.Schema) -> pa.Array:

@@ -196,7 +196,7 @@ def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster
 
 
 def test_producer_splits_highly_compressed_batches_over_requests(cluster, wire: WireClient, monkeypatch):
-    for module in ("rayqueue.client.producer.core.nodes", "rayqueue.replication.replica_manager"):
+    for module in ("rayqueue.client.sender", "rayqueue.replication.replica_manager"):
         monkeypatch.setattr(f"{module}.MAX_DECOMPRESSED_REQUEST_BYTES", 10_000)
     topic, value = wire.create(unique_name("t"), partitions=100), bytes(1000)
     settings = {"compression_type": "zstd", "linger_ms": 5000, "batch_size": 4 << 20}

@@ -1,8 +1,6 @@
-"""Rows of a write task go to the same partitions under the same numbers, however they are cut into tables."""
+"""The routing of a write task's rows does not depend on how they are divided into tables."""
 
 from __future__ import annotations
-
-from random import Random
 
 import numpy as np
 import pyarrow as pa
@@ -10,13 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.producer.core.partitioner import Partitioner
-from rayqueue.client.producer.core.sequences import Identity
-from rayqueue.client.producer.topics import ProducerTopic
+from rayqueue.client.accumulator import ProducerTopic
+from rayqueue.client.idempotence import FixedIdentity
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.data import routing
-from rayqueue.data.routing import Routing
+from rayqueue.data.routing import RowRouter
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.murmur2 import partition_of
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
@@ -37,7 +34,7 @@ def topic(partitioner: str = "default") -> ProducerTopic:
     info = TopicInfo(
         "t", b"t" * 16, serialize_schema(DEFAULT_SCHEMA), False, "", {"partitioner": partitioner}, partitions
     )
-    return ProducerTopic(info, ProducerConfig.parse({}), Random(0))
+    return ProducerTopic(info, ProducerConfig.parse({}))
 
 
 def rows(keys: list[bytes | None]) -> pa.Table:
@@ -45,13 +42,13 @@ def rows(keys: list[bytes | None]) -> pa.Table:
     return pa.table({"key": pa.array(keys, pa.binary()), "value": pa.array(values, pa.binary())})
 
 
-def routed(made: Routing, table: pa.Table, cuts: list[int], of: ProducerTopic) -> dict[int, list[int]]:
-    """The rows of each partition, by number, when the table comes cut at these places."""
+def routed(made: RowRouter, table: pa.Table, cuts: list[int], of: ProducerTopic) -> dict[int, list[int]]:
+    """Splits the table at `cuts`, routes the parts, and returns the row numbers for each partition."""
     found: dict[int, list[int]] = {number: [] for number in range(PARTITIONS)}
     ends = [0, *sorted(cuts), table.num_rows]
     for start, end in zip(ends, ends[1:], strict=False):
-        for batch, partition, partitions in made.route(of.fit(table.slice(start, end - start))):
-            targets = np.full(batch.num_rows, partition) if partitions is None else partitions
+        for batch, destination in made.route(of.convert_table(table.slice(start, end - start))):
+            targets = np.broadcast_to(destination, batch.num_rows)
             assert len(targets) == batch.num_rows > 0
             for target, value in zip(targets.tolist(), batch.column("value").to_pylist(), strict=True):
                 found[target].append(int(value))
@@ -62,16 +59,16 @@ KEYS = st.lists(st.one_of(st.none(), st.binary(max_size=3)), min_size=1, max_siz
 
 
 @given(keys=KEYS, turn=st.integers(0, 9), data=st.data())
-def test_what_is_there_and_what_is_left_are_all_rows_in_order(
+def test_resumed_task_routes_exactly_the_remaining_rows(
     keys: list[bytes | None], turn: int, data: st.DataObject
 ) -> None:
     cuts = st.lists(st.integers(0, len(keys)), max_size=5)
     where, table = topic(), rows(keys)
-    whole = routed(Routing(where, PARTITIONS, Identity(turn, {})), table, data.draw(cuts), where)
+    whole = routed(RowRouter(where, PARTITIONS, FixedIdentity(turn, {})), table, data.draw(cuts), where)
     assert sorted(number for part in whole.values() for number in part) == list(range(len(keys)))
     assert all(part == sorted(part) for part in whole.values())
     starts = {number: data.draw(st.integers(0, len(part))) for number, part in whole.items()}
-    left = routed(Routing(where, PARTITIONS, Identity(turn, starts)), table, data.draw(cuts), where)
+    left = routed(RowRouter(where, PARTITIONS, FixedIdentity(turn, starts)), table, data.draw(cuts), where)
     assert left == {number: part[starts[number] :] for number, part in whole.items()}
 
 
@@ -79,15 +76,15 @@ def test_what_is_there_and_what_is_left_are_all_rows_in_order(
 def test_keys_go_where_any_producer_sends_them(partitioner: str) -> None:
     keys: list[bytes | None] = [b"k%d" % number for number in range(40)]
     where = topic(partitioner)
-    found = routed(Routing(where, PARTITIONS, Identity(2, {})), rows(keys), [11], where)
-    sent = Partitioner(partitioner).route_few(len(keys), PARTITIONS, (), keys, None)
+    found = routed(RowRouter(where, PARTITIONS, FixedIdentity(2, {})), rows(keys), [11], where)
+    sent = where.partitioner.assign_few(keys, [None] * len(keys))
     assert {partition: numbers for partition, numbers in found.items() if numbers} == dict(sent)
 
 
 def test_records_without_a_key_go_in_stripes() -> None:
     keys = [b"k%d" % (number % 5) if number % 3 else None for number in range(40)]
     where = topic()
-    found = routed(Routing(where, PARTITIONS, Identity(2, {})), rows(keys), [11], where)
+    found = routed(RowRouter(where, PARTITIONS, FixedIdentity(2, {})), rows(keys), [11], where)
     for partition, numbers in found.items():
         for number in numbers:
             key = keys[number]
@@ -100,19 +97,21 @@ def test_records_without_a_key_go_in_stripes() -> None:
 )
 def test_rows_without_a_key_go_by_the_topics_rule(partitioner: str, expected: list[int]) -> None:
     where = topic(partitioner)
-    found = routed(Routing(where, PARTITIONS, Identity(0, {})), rows([None] * STRIPE * PARTITIONS), [], where)
+    found = routed(RowRouter(where, PARTITIONS, FixedIdentity(0, {})), rows([None] * STRIPE * PARTITIONS), [], where)
     assert [partition for partition, numbers in found.items() if numbers] == expected
 
 
 def test_round_robin_ignores_keys() -> None:
     where = topic("round_robin")
-    found = routed(Routing(where, PARTITIONS, Identity(0, {})), rows([b"same"] * STRIPE * PARTITIONS), [3, 9], where)
+    found = routed(
+        RowRouter(where, PARTITIONS, FixedIdentity(0, {})), rows([b"same"] * STRIPE * PARTITIONS), [3, 9], where
+    )
     assert [len(numbers) for numbers in found.values()] == [STRIPE] * PARTITIONS
 
 
 def test_all_rows_can_go_to_one_partition() -> None:
     where = topic()
     found = routed(
-        Routing(where, PARTITIONS, Identity(0, {3: 2}), partition=3), rows([b"a", None, b"b", b"c"]), [1], where
+        RowRouter(where, PARTITIONS, FixedIdentity(0, {3: 2}), partition=3), rows([b"a", None, b"b", b"c"]), [1], where
     )
     assert found == {0: [], 1: [], 2: [], 3: [2, 3]}

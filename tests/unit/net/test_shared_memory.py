@@ -11,7 +11,6 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.producer.batches import seal
 from rayqueue.errors import ProtocolError
 from rayqueue.net import shared_memory
 from rayqueue.net.shared_memory import ClientMemory, ServerMemory
@@ -153,16 +152,6 @@ def test_closed_memory_and_wrong_size_are_rejected(server: ServerMemory) -> None
     gone.close()
     with pytest.raises((OSError, ValueError)):
         ClientMemory(gone.offer)
-
-
-def test_compressed_and_small_batches_do_not_use_it(client: ClientMemory, monkeypatch: pytest.MonkeyPatch) -> None:
-    def write(batch: pa.RecordBatch) -> pa.Buffer:
-        raise AssertionError("used")
-
-    monkeypatch.setattr(client, "write", write)
-    for codec, rows in (("lz4", 1000), ("none", 10)):
-        message, _ = seal(table(rows), codec, client)
-        assert not client.refer(header(), message)
 
 
 def test_a_system_without_sealed_memory_shares_none(monkeypatch: pytest.MonkeyPatch) -> None:

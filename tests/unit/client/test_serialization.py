@@ -1,0 +1,103 @@
+"""Serializers, row sizes and the splitting of batches."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from rayqueue.client.coercion import TableConverter
+from rayqueue.client.serialization import (
+    RECORD_OVERHEAD,
+    check_row_sizes,
+    encode_batch,
+    make_serializer,
+    row_sizes,
+    split_by_size,
+    to_bytes,
+)
+from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [(b"x", b"x"), ("é", b"\xc3\xa9"), (None, None), (bytearray(b"ab"), b"ab"), (memoryview(b"ab"), b"ab"), ("", b"")],
+)
+def test_bytes_and_text_need_no_serializer(value: object, expected: bytes | None) -> None:
+    assert to_bytes(value, "value") == expected
+
+
+@pytest.mark.parametrize("value", [5, 1.5, {"a": 1}, object(), "\ud800"])
+def test_other_values_need_a_serializer(value: object) -> None:
+    with pytest.raises(SerializationError):
+        to_bytes(value, "value")
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "expected"),
+    [
+        ("json", {"a": [1, None]}, b'{"a":[1,null]}'),
+        ("json", None, None),
+        ("utf-8", "k", b"k"),
+        (str, 12, b"12"),
+        (lambda number: number.to_bytes(2, "big"), 258, b"\x01\x02"),
+    ],
+)
+def test_serializers(setting: Any, value: Any, expected: bytes | None) -> None:
+    assert make_serializer(setting, "value")(value) == expected
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("json", math.nan),
+        ("json", [(1.5, {"b": -math.inf})]),
+        ("utf-8", 5),
+        (lambda value: 1 / 0, 1),
+        (lambda value: [1], 1),
+    ],
+)
+def test_failed_serializer_raises(setting: Any, value: Any) -> None:
+    with pytest.raises(SerializationError):
+        make_serializer(setting, "value")(value)
+
+
+def test_unknown_serializer_is_rejected() -> None:
+    with pytest.raises(ConfigError):
+        make_serializer("avro", "value")
+
+
+def test_row_sizes_include_nested_values() -> None:
+    batch = pa.record_batch(
+        {
+            "text": ["abc", None],
+            "list": pa.array([[1, 2], []], pa.list_(pa.int32())),
+            "struct": [{"b": b"xx"}, {"b": b"y" * 50}],
+            "map": pa.array([[("k", b"vv")], [("key", None)]], HEADERS_TYPE),
+        }
+    )
+    assert (row_sizes(batch) - RECORD_OVERHEAD).tolist() == [3 + 8 + 2 + 3, 50 + 3]
+    assert (row_sizes(batch.slice(1)) - RECORD_OVERHEAD).tolist() == [50 + 3]
+
+
+def test_size_limit_applies_to_each_row() -> None:
+    check_row_sizes(pa.record_batch({"value": [b"x" * 100] * 100}), 1000, "t")
+    with pytest.raises(RecordTooLarge):
+        check_row_sizes(pa.record_batch({"value": [b"x", b"x" * 2000]}), 1000, "t")
+
+
+def test_split_keeps_all_rows_and_bounds_the_size() -> None:
+    batch = pa.record_batch({"value": [b"x" * 10] * 500 + [b"x" * 5000] * 3})
+    pieces = list(split_by_size(batch, 4000))
+    assert pa.concat_batches(pieces) == batch
+    assert all(piece.num_rows == 1 or 0 < piece.nbytes <= 2 * 4000 for piece in pieces)
+    assert list(split_by_size(batch.slice(0, 0), 10)) == []
+
+
+def test_slice_is_encoded_without_the_other_rows() -> None:
+    table = pa.table({"key": [b"k"] * 200_000, "value": [b"v"] * 200_000})
+    piece = TableConverter(DEFAULT_SCHEMA, "t", typed=False).convert(table, 0).slice(150_000, 1000)
+    assert encode_batch(piece, "none")[0].size < 1.1 * piece.nbytes + 1000
