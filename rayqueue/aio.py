@@ -14,6 +14,7 @@ import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -81,6 +82,8 @@ _MAX_INLINE_TABLE_BYTES = 512 * 1024
 _MAX_INLINE_ROWS = 100
 # A task that produces without ever waiting yields to the loop after this many calls.
 _CALLS_PER_YIELD = 1000
+
+_enclosing_callbacks: ContextVar[tuple[asyncio.Future[None], ...]] = ContextVar("rebalance callbacks", default=())
 
 
 class AdminClient:
@@ -265,7 +268,7 @@ class Consumer:
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
-        self._callbacks_running = 0
+        self._running_callbacks: list[asyncio.Future[None]] = []  # Each future completes when its callback has ended.
         self._closed: asyncio.Future[None] | None = None
         self._driver = driver = AsyncioDriver(self._config)
         self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground)
@@ -320,7 +323,7 @@ class Consumer:
         """Reads the given partitions. See `rayqueue.Consumer.assign`."""
         wanted = topic_partitions(partitions)
         with_offsets = [partition for partition in wanted if requested_offset(partition) is not None]
-        if self._callbacks_running:
+        if self._is_in_callback():
             for partition in with_offsets:
                 await self.seek(partition)
             return
@@ -455,15 +458,23 @@ class Consumer:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
         while (rebalance := await self._driver.run(self._core.next_rebalance(nested))) is not None:
             callback, rebalance.started = self._callbacks.get(rebalance.callback), True
-            self._callbacks_running += 1
+            ended = self._driver.bind().create_future()
+            self._running_callbacks.append(ended)
+            token = _enclosing_callbacks.set((*_enclosing_callbacks.get(), ended))
             try:
                 if callback is not None and inspect.isawaitable(outcome := callback(self, rebalance.partitions)):
                     await outcome
             finally:
-                self._callbacks_running -= 1
+                _enclosing_callbacks.reset(token)
+                self._running_callbacks.remove(ended)
+                resolve(ended)
                 self._driver.submit(self._core.finish_rebalance(rebalance))
             if self._driver.scheduler.stopped:
                 return
+
+    def _is_in_callback(self) -> bool:
+        """Returns whether the caller is a running callback of this consumer, or a task that one has started."""
+        return any(callback in self._running_callbacks for callback in _enclosing_callbacks.get())
 
     # Positions
 
@@ -557,15 +568,23 @@ class Consumer:
         If you cancel the call, the consumer continues to close in the background.
         """
         seconds, core, driver = timeout_seconds(timeout), self._core, self._driver
-        if driver.forked or core.closing:
+        if driver.forked:
+            return
+        if core.closing:
+            if self._closed is not None and not self._closed.done() and not self._is_in_callback():
+                await asyncio.wait([self._closed], timeout=seconds)
             return
         closed = self._closed = driver.bind().create_future()
         core.begin_close()
+        deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
+            if self._running_callbacks and not self._is_in_callback():  # The callback may still have to commit.
+                await asyncio.wait(self._running_callbacks, timeout=deadline - time.monotonic())
             await driver.run(core.revoke_all())
             await self._run_callbacks(nested=True)
         finally:
-            driver.start(core.close(seconds, commit), partial(resolve, closed))
+            remaining = None if seconds is None else max(0.0, deadline - time.monotonic())
+            driver.start(core.close(remaining, commit), partial(resolve, closed))
         await asyncio.shield(closed)
 
     async def __aenter__(self) -> Consumer:
@@ -582,8 +601,6 @@ class Consumer:
         if kind is not None:
             self._driver.submit(self._core.rewind_unprocessed())
         await self.close()
-        if self._closed is not None:  # Another task may have begun to close the consumer.
-            await asyncio.shield(self._closed)
 
     def __repr__(self) -> str:
         return f"aio.Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"

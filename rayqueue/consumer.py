@@ -86,6 +86,8 @@ class Consumer:
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_thread: int | None = None
         self._callback_thread: int | None = None
+        self._closing_thread: int | None = None
+        self._deferred_close: Callable[[], None] | None = None  # A signal handler has called `close` inside a read.
         self._commit_callbacks = concurrent.futures.ThreadPoolExecutor(1, "rayqueue-callbacks")
         self._driver = driver = BlockingDriver(self._config, "rayqueue-consumer")
         try:
@@ -370,6 +372,8 @@ class Consumer:
                         key.data.read()
                     result = None if core.closing else take()
                     scheduler.busy = False
+                if self._deferred_close is not None:
+                    core.check_open()
                 if result is not None:
                     return result if convert is None else convert(result)
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
@@ -389,6 +393,9 @@ class Consumer:
             self._reading_thread = outer_thread
             if membership is not None:
                 membership.polling = False
+            if self._deferred_close is not None:
+                close, self._deferred_close = self._deferred_close, None
+                close()
 
     def _run_callbacks(self, nested: bool) -> None:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
@@ -613,7 +620,8 @@ class Consumer:
         """Runs `on_revoke`, commits the positions if `enable.auto.commit` is set, leaves the group and disconnects.
 
         A call that is waiting for records in another thread returns no records, and a loop over the consumer ends.
-        Further calls to `close` have no effect.
+        Records that another thread is still processing count as processed. To let it finish first, call `wakeup` and
+        close the consumer in that thread. Further calls to `close` only wait for the first one.
 
         If a `with` block ends with an exception, the records from the last call are not committed, so the group
         processes them again.
@@ -625,13 +633,25 @@ class Consumer:
         """
         seconds = timeout_seconds(timeout)
         core, driver = self._core, self._driver
-        if driver.forked or not core.begin_close():
+        thread = threading.get_ident()
+        if driver.forked:
             return
-        if not driver.can_wait:  # The I/O thread closes the consumer when the interrupted call has ended.
+        if not core.begin_close():
+            # A callback or a signal handler must not wait for a call that can only continue after it has returned.
+            if thread not in (self._closing_thread, self._callback_thread, self._reading_thread):
+                driver.join(2 * driver.network.request_timeout if seconds is None else seconds)
+        elif driver.can_wait:
+            self._close(seconds, commit)
+        elif thread == self._reading_thread:
+            self._deferred_close = partial(self._close, seconds, commit)
+        else:  # The I/O thread closes the consumer when the interrupted call has ended. It cannot run the callbacks.
             driver.submit(core.close(seconds, commit))
-            return
+
+    def _close(self, seconds: float | None, commit: bool) -> None:
+        core, driver = self._core, self._driver
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
+            self._closing_thread = threading.get_ident()
             while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)
             driver.run(core.revoke_all())
@@ -639,6 +659,7 @@ class Consumer:
         finally:
             remaining = None if seconds is None else max(0.0, deadline - time.monotonic())
             driver.submit(core.close(remaining, commit))
+            self._closing_thread = None
         driver.join(None if remaining is None else remaining + 1.0)
         self._commit_callbacks.shutdown(wait=False)
 
@@ -651,8 +672,6 @@ class Consumer:
         if kind is not None:
             self._driver.submit(self._core.rewind_unprocessed())
         self.close()
-        # Another thread or a signal handler may have begun to close the consumer.
-        self._driver.join(2 * self._driver.network.request_timeout)
 
     def __repr__(self) -> str:
         return f"Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"

@@ -41,6 +41,12 @@ settings.register_profile(
 settings.load_profile("rayqueue")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--clients", choices=["blocking", "asyncio"], default="blocking", help="The clients of the acceptance suite."
+    )
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 

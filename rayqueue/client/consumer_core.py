@@ -795,12 +795,18 @@ class ConsumerCore:
                 await previous
             return [(topic, one if one.topic_id else _replace_topic_id(one, ids[topic])) for topic, one in offsets]
 
-        try:
-            return await self.metadata.with_default_timeout(look_up())
-        finally:
+        def let_next_commit_proceed() -> None:
             queued.set_result(None)
             if self._previous_commit_queued is queued:
                 self._previous_commit_queued = None
+
+        try:
+            return await self.metadata.with_default_timeout(look_up())
+        finally:
+            if previous is None:
+                let_next_commit_proceed()
+            else:  # If this commit has failed or was cancelled, the previous one may still be waiting.
+                previous.add_done_callback(let_next_commit_proceed)
 
     def _send_commit(self, offsets: list[tuple[str, CommittedOffset]], epoch: int | None) -> Future[None]:
         assert self._commits is not None

@@ -13,8 +13,23 @@ from typing import Any
 
 import pytest
 
+import rayqueue
 from rayqueue.testing import InProcessCluster
+from tests.acceptance import asyncio_adapters, support
 from tests.acceptance.support import Env, unique_name
+
+
+@pytest.fixture(autouse=True)
+def client_classes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replaces the blocking clients with adapters for the asyncio clients if `--clients asyncio` is given."""
+    if request.config.getoption("clients") != "asyncio":
+        return
+    if request.node.get_closest_marker("blocking_only"):
+        pytest.skip("The test applies only to the blocking clients.")
+    for module in (support, request.module):
+        for name in ("AdminClient", "Consumer", "Producer"):
+            if getattr(module, name, None) is getattr(rayqueue, name):
+                monkeypatch.setattr(module, name, getattr(asyncio_adapters, name))
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import logging
 import os
 import signal
 import sys
@@ -41,6 +42,7 @@ MUTANTS: Mapping[str, Mutants] = {
 
 
 def _run(seed: int, name: str, trace: bool, kinds: list[str]) -> Result:
+    logging.getLogger("rayqueue").setLevel(logging.ERROR)  # The injected faults cause many warnings.
     result: Result = SIMULATIONS[name](seed, trace, kinds).run()
     return result
 
