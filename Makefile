@@ -51,7 +51,7 @@ $(BIN)/python:
 
 $(DEV): pyproject.toml | $(BIN)/python
 	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[demo,dev]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[demo,dev,serve]'
 	@touch $@
 
 $(BENCH): $(DEV)

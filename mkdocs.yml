@@ -68,6 +68,7 @@ nav:
       - guides/producing.md
       - guides/consuming.md
       - guides/consumer-groups.md
+      - guides/asyncio.md
       - guides/typed-topics.md
       - guides/ray-data.md
       - guides/ray-train.md
@@ -86,6 +87,7 @@ nav:
       - reference/producer.md
       - reference/consumer.md
       - reference/admin.md
+      - reference/aio.md
       - reference/cluster.md
       - reference/data.md
       - reference/testing.md

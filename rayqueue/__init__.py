@@ -21,7 +21,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from rayqueue import errors
+from rayqueue import errors, fork_detection  # noqa: F401
 from rayqueue.errors import RayQueueError
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import uuid
@@ -94,12 +95,18 @@ def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "command",
-    ["worker_pool.py --sizes 1 3 1 --rate 500", "ingest.py --flights 40000 --seconds 3"],
-    ids=["worker_pool", "ingest"],
+    [
+        "worker_pool.py --sizes 1 3 1 --rate 500",
+        "ingest.py --flights 40000 --seconds 3",
+        "serve_pipeline.py --orders 300 --workers 2 --port {port}",
+    ],
+    ids=["worker_pool", "ingest", "serve_pipeline"],
 )
 def test_example_succeeds(command: str, ray_address: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
     result = subprocess.run(
-        [sys.executable, *command.split()],
+        [sys.executable, *command.format(port=port).split()],
         cwd=ROOT / "examples",
         env={**os.environ, "RAY_ADDRESS": ray_address},
         capture_output=True,

@@ -3,7 +3,18 @@
 Workloads that use the same number of brokers are adjacent, because they share their clusters and the JVM warm-up.
 """
 
-from benchmarks.workloads import batches, calls, connections, failover, idle, latency, ray_data, ray_queue, records
+from benchmarks.workloads import (
+    asyncio_client,
+    batches,
+    calls,
+    connections,
+    failover,
+    idle,
+    latency,
+    ray_data,
+    ray_queue,
+    records,
+)
 from benchmarks.workloads.base import Workload
 
 WORKLOADS: list[Workload] = [
@@ -21,6 +32,7 @@ WORKLOADS: list[Workload] = [
     latency.FSYNC,
     ray_data.WORKLOAD,
     ray_queue.WORKLOAD,
+    asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     # Three brokers
     batches.PRODUCE_RF3,

@@ -1,4 +1,5 @@
-"""What is behind the clients. Here: how they find and talk to a cluster. `producer`, `consumer` and `groups` (a
-consumer's membership) are each a pure machine in `core`, which decides, and a shell around it, which has the threads
-and sockets.
+"""The implementation of the producer, the consumer and the admin client.
+
+Each client has one core that does no I/O. The cores share `scheduler`, `network` and `metadata`. The module `drivers`
+connects them to sockets, either on an I/O thread for the blocking clients or on the event loop for `rayqueue.aio`.
 """

@@ -9,7 +9,6 @@ Ray's gRPC connections do not survive `fork`. A forked child therefore uses the 
 from __future__ import annotations
 
 import os
-import sys
 from typing import NamedTuple
 
 from rayqueue.client.network import Security
@@ -17,6 +16,7 @@ from rayqueue.config import settings
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import ClusterNotRunning, ConfigError
+from rayqueue.fork_detection import has_inherited_ray_connection
 
 
 class _Location(NamedTuple):
@@ -29,8 +29,6 @@ class _Location(NamedTuple):
 _locations: dict[str, _Location] = {}
 # The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
 _inherited: dict[str, _Location] = {}
-# Whether this process was forked while its parent was connected to Ray.
-_inherited_ray_connection = False
 
 
 def configured_security(config: CommonConfig) -> Security:
@@ -71,7 +69,7 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
 
 
 def _ask_ray(name: str) -> _Location:
-    if _inherited_ray_connection:
+    if has_inherited_ray_connection():
         raise ClusterNotRunning(
             f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
             f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
@@ -96,12 +94,4 @@ def forget(name: str) -> None:
     _locations.pop(name, None)
 
 
-def _after_fork_in_child() -> None:
-    global _inherited_ray_connection
-    _inherited.update(_locations)
-    # Another thread may have been in the middle of importing Ray.
-    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)
-    _inherited_ray_connection = is_initialized is not None and is_initialized()
-
-
-os.register_at_fork(after_in_child=_after_fork_in_child)
+os.register_at_fork(after_in_child=lambda: _inherited.update(_locations))

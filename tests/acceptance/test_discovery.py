@@ -1,0 +1,142 @@
+"""Finding a cluster through Ray with `bootstrap.servers=auto`. The cluster uses TLS and a token."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+import ray
+
+import rayqueue
+from rayqueue import aio, errors
+from tests.acceptance.cli_support import COMMAND
+from tests.acceptance.support import TIMEOUT, unique_name
+from tests.acceptance.test_tls import tls_config
+
+pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
+
+SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
+
+
+@pytest.fixture(scope="module")
+def name(ray_connection, tmp_path_factory):
+    config = {**SMALL, **tls_config(tmp_path_factory.mktemp("tls")), "token": "secret"}
+    with rayqueue.testing.cluster(config=config) as cluster:
+        yield cluster.name
+
+
+@pytest.fixture
+def topic(name):
+    topic = unique_name("t")
+    with rayqueue.AdminClient(cluster=name) as admin:
+        admin.create_topic(topic)
+    return topic
+
+
+@pytest.fixture
+def run(ray_address):
+    """A function that runs a command in a new process, and returns its result if it succeeds."""
+
+    def run(*command: str) -> subprocess.CompletedProcess[str]:
+        environment = {**os.environ, "RAY_ADDRESS": ray_address}
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result
+
+    return run
+
+
+def test_clients_and_status_need_only_the_name(name, topic, group):
+    with rayqueue.Producer(cluster=name) as producer:
+        producer.produce(topic, b"a")
+
+    async def consume():
+        async with aio.Consumer(topic, cluster=name, group_id=group, auto_offset_reset="earliest") as consumer:
+            return (await consumer.poll(TIMEOUT)).value
+
+    assert asyncio.run(consume()) == b"a"
+    assert {summary.group: summary.lag for summary in rayqueue.status(name).groups}[group] == 0
+
+
+def test_ray_data_tasks_inherit_the_security_settings(name, topic):
+    written = rayqueue.write_topic(ray.data.from_items([{"value": b"a"}, {"value": b"b"}]), topic, cluster=name)
+    assert rayqueue.written_by(topic, written.write_id, cluster=name) == written.written
+    assert sorted(row["value"] for row in rayqueue.read_topic(topic, cluster=name).take_all()) == [b"a", b"b"]
+
+
+def test_admin_client_can_be_passed_to_a_task(name, topic):
+    with rayqueue.AdminClient(cluster=name) as admin:
+        assert topic in ray.get(ray.remote(num_cpus=0)(lambda admin: admin.list_topics()).remote(admin))
+
+
+def test_own_ca_file_takes_precedence(name, tmp_path):
+    with (
+        rayqueue.AdminClient(cluster=name, ssl_ca_location=tls_config(tmp_path)["ssl.ca.location"]) as admin,
+        pytest.raises(errors.AuthenticationError),
+    ):
+        admin.list_topics()
+
+
+def test_client_that_requires_tls_rejects_a_plaintext_cluster():
+    with (
+        rayqueue.testing.cluster(config=SMALL) as plaintext,
+        rayqueue.AdminClient(cluster=plaintext.name, security_protocol="SSL") as admin,
+        pytest.raises(errors.ConfigError),
+    ):
+        admin.list_topics()
+
+
+def test_command_line_needs_only_the_name(name, topic, run):
+    result = run(*COMMAND, "topic", "list", "--name", name)
+    assert topic in result.stdout
+    assert result.stderr == ""
+
+
+@pytest.mark.parametrize("first_use", ["rayqueue.connect(name)", "rayqueue.AdminClient(cluster=name).list_topics()"])
+def test_forked_child_finds_the_cluster_without_ray(name, topic, run, first_use):
+    script = f"""
+        import multiprocessing, sys
+        import rayqueue
+
+        name, topic = sys.argv[1:]
+        {first_use}
+
+        def child():
+            ray = sys.modules["ray"]
+            ray.init = ray.get = ray.get_actor = None
+            with rayqueue.Producer(cluster=name) as producer:
+                producer.produce(topic, b"a").result()
+
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        sys.exit(process.exitcode)
+    """
+    run(sys.executable, "-c", textwrap.dedent(script), name, topic)
+    assert rayqueue.topic_range(topic, cluster=name).offsets == 1
+
+
+def test_forked_child_fails_if_the_parent_never_found_the_cluster(name, run):
+    script = """
+        import multiprocessing, sys
+        import ray, rayqueue
+
+        ray.init()
+
+        def child():
+            try:
+                rayqueue.AdminClient(cluster=sys.argv[1]).list_topics()
+            except rayqueue.errors.ClusterNotRunning:
+                return
+            sys.exit(1)
+
+        process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
+        process.start()
+        process.join(60)
+        sys.exit(process.exitcode != 0)
+    """
+    run(sys.executable, "-c", textwrap.dedent(script), name)
