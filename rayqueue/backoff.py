@@ -13,8 +13,3 @@ _MAX_DOUBLINGS = 32
 def doubled(initial: Duration, failures: int, maximum: Duration) -> Duration:
     """Returns `initial` doubled once for each failure, up to `maximum`."""
     return min(maximum, initial * (1 << min(failures, _MAX_DOUBLINGS)))
-
-
-def earlier(one_ms: int | None, other_ms: int | None) -> int | None:
-    """Returns the earlier of two deadlines. `None` means that there is no deadline."""
-    return one_ms if other_ms is None or (one_ms is not None and one_ms < other_ms) else other_ms

@@ -18,7 +18,6 @@ from unittest import mock
 
 from rayqueue.client.drivers import SocketTransport
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.net.blocking import BlockingClient, BlockingConnection
 from rayqueue.net.connection import ClientConnection, Connector
 
 log = logging.getLogger(__name__)
@@ -151,18 +150,6 @@ class _ClientInterceptor:
                 self._patches.close()
 
     def _install(self) -> None:
-        real_connect = BlockingClient.connect
-
-        def connect(client: BlockingClient, *args: Any, **kwargs: Any) -> BlockingConnection:
-            for network in self._networks:
-                network.check_link(CLIENT, client.port)
-            connection = real_connect(client, *args, **kwargs)
-            for network in self._networks:
-                network.track(connection, CLIENT, client.port, BlockingConnection.abort)
-            return connection
-
-        self._patches.enter_context(mock.patch.object(BlockingClient, "connect", connect))
-
         real_connect_socket = SocketTransport._connect_socket
 
         async def connect_socket(transport: SocketTransport) -> None:

@@ -140,3 +140,22 @@ def test_forked_child_fails_if_the_parent_never_found_the_cluster(name, run):
         sys.exit(process.exitcode != 0)
     """
     run(sys.executable, "-c", textwrap.dedent(script), name)
+
+
+def test_concurrent_clients_in_a_process_without_a_ray_connection(name, run):
+    script = """
+        import asyncio, sys
+        import ray
+        from rayqueue.aio import AdminClient
+
+        async def describe():
+            async with AdminClient(cluster=sys.argv[1]) as admin:
+                return (await admin.describe_cluster()).cluster_id
+
+        async def main():
+            assert len(set(await asyncio.gather(*(describe() for _ in range(4))))) == 1
+
+        asyncio.run(main())
+        assert not ray.is_initialized()
+    """
+    run(sys.executable, "-c", textwrap.dedent(script), name)

@@ -1,4 +1,4 @@
-"""The spellings a consumer takes."""
+"""Validation and normalization of the clients' arguments."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from rayqueue.cli.offsets import parse_position
+from rayqueue.client import serialization
 from rayqueue.client.arguments import (
     column_names,
     positive_int,
@@ -28,7 +30,7 @@ def test_topics_and_settings_in_any_order() -> None:
     topics, settings = split_arguments(("a", ["b", "^c"], {"linger": 1}), {"group_id": None, "x": 2})
     assert topics == ["a", "b", "^c"] and settings == {"linger": 1, "x": 2}
     with pytest.raises(ConfigError):
-        split_arguments(({"client.id": "a"},), {"client_id": "b"})
+        split_arguments(({"client_id": "a"},), {"client_id": "b"})
     with pytest.raises(ConfigError):
         split_arguments((5,), {})
 
@@ -40,7 +42,7 @@ def test_timeouts() -> None:
             timeout_seconds(bad)  # type: ignore[arg-type]
 
 
-def test_where_a_partition_starts() -> None:
+def test_requested_offsets() -> None:
     starts = [
         requested_offset(TopicPartition("t", 0, o)) for o in (None, NO_OFFSET, 0, 7, OFFSET_BEGINNING, OFFSET_END)
     ]
@@ -61,7 +63,7 @@ def test_partitions_may_be_pairs() -> None:
             topic_partition(bad)
 
 
-def test_several_partitions_or_one() -> None:
+def test_one_or_several_partitions() -> None:
     one, two = TopicPartition("t", 3), TopicPartition("u", 0)
     for given in (one, ("t", 3), [one], {("t", 3)}, (one,), iter([("t", 3)])):
         assert topic_partitions(given) == [one]
@@ -71,7 +73,7 @@ def test_several_partitions_or_one() -> None:
             topic_partitions(bad)
 
 
-def test_names_of_topics() -> None:
+def test_topic_names() -> None:
     assert topic_names(("a", "b")) == topic_names(iter(["a", "b"])) == ["a", "b"]
     for bad in ("clicks", b"clicks", 5):
         with pytest.raises(ConfigError):
@@ -80,7 +82,7 @@ def test_names_of_topics() -> None:
         topic_names([TopicPartition("a", 0)])
 
 
-def test_times() -> None:
+def test_timestamps() -> None:
     assert timestamp_ms(datetime(2026, 1, 1, tzinfo=timezone.utc)) == 1_767_225_600_000
     assert timestamp_ms(pd.Timestamp("2026-01-01")) == 1_767_225_600_000
     assert timestamp_ms(5) == 5
@@ -101,3 +103,12 @@ def test_positive_numbers() -> None:
     for bad in (0, -1, 1.0, True, "1"):
         with pytest.raises(ConfigError):
             positive_int(bad, "n")
+
+
+@pytest.mark.parametrize("zone", [None, timezone.utc])
+@pytest.mark.parametrize("microseconds", [0, 1000, 1600, 999_999])
+def test_producing_and_seeking_round_a_datetime_down(zone: timezone | None, microseconds: int) -> None:
+    second = datetime(2026, 1, 31, 12, tzinfo=zone)
+    time, expected = second.replace(microsecond=microseconds), int(second.timestamp()) * 1000 + microseconds // 1000
+    assert serialization.timestamp_ms(time) == timestamp_ms(time) == expected
+    assert parse_position("@" + time.isoformat()).value == expected

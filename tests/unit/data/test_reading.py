@@ -9,7 +9,7 @@ import pytest
 
 import rayqueue
 from rayqueue import TopicPartition
-from rayqueue.client.cluster_client import ClusterClient
+from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.data.connection import connected
 from rayqueue.data.measuring import measure
 from rayqueue.data.reading import OnMissing, read_range
@@ -88,13 +88,13 @@ def test_metadata_is_not_fetched_for_each_partition(env: Env, monkeypatch: pytes
     for partition in range(20):
         env.fill(topic, 2, partition)
     wanted, asked = resolved(env, topic), []
-    refresh = ClusterClient.refresh
+    refresh = ClusterMetadata.refresh
 
     def counted(*arguments: Any, **options: Any) -> Any:
         asked.append(arguments)
         return refresh(*arguments, **options)
 
-    monkeypatch.setattr(ClusterClient, "refresh", counted)
+    monkeypatch.setattr(ClusterMetadata, "refresh", counted)
     assert read(env, wanted)["partition"].to_pylist() == [number for number in range(20) for _ in range(2)]
     assert len(asked) < 5
 

@@ -1,4 +1,4 @@
-"""What people who come from Kafka or Ray get wrong first, and what they are told: what is wrong, and what to do."""
+"""Mistakes that users of Kafka or Ray often make, and the errors that they get."""
 
 from __future__ import annotations
 
@@ -12,21 +12,18 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue.client import cluster_client
-from rayqueue.client.cluster_client import SILENCE_MAX_S, ClusterClient
-from rayqueue.client.serialization import header_pairs, timestamp_ms
+from rayqueue.client import network
 from rayqueue.client.futures import BatchFuture, RecordFuture
+from rayqueue.client.serialization import header_pairs, timestamp_ms
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.clients import AdminConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ConfigError, InvalidTopic, RayQueueError, SerializationError
-from tests.seen_by import seen_by
 
-ADDRESS = "127.0.0.1:1"  # nobody listens there, and nothing here asks
+ADDRESS = "127.0.0.1:1"  # No server listens on this port.
 
 
 @pytest.mark.parametrize(
-    ("make", "setting", "told"),
+    ("make", "setting", "expected"),
     [
         (rayqueue.Producer, {"bootstrap.server": ADDRESS}, "bootstrap.servers"),
         (rayqueue.Producer, {"sasl.mechanism": "PLAIN"}, "sasl.mechanism"),
@@ -47,10 +44,12 @@ ADDRESS = "127.0.0.1:1"  # nobody listens there, and nothing here asks
         (TopicConfig.parse, {"replication.factor": 3}, "replication.factor"),
     ],
 )
-def test_config_error_names_the_relevant_setting(make: Callable[..., Any], setting: dict[str, Any], told: str) -> None:
+def test_config_error_names_the_relevant_setting(
+    make: Callable[..., Any], setting: dict[str, Any], expected: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         make(setting)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +63,7 @@ def test_config_error_names_the_relevant_setting(make: Callable[..., Any], setti
     ],
     ids=["poll", "consume", "consume_arrow", "for", "iter_batches"],
 )
-def test_reading_before_subscribing_does_not_wait_for_ever(read: Callable[[Any], Any]) -> None:
+def test_reading_before_subscribing_raises(read: Callable[[Any], Any]) -> None:
     with (
         rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer,
         pytest.raises(RayQueueError),
@@ -72,7 +71,7 @@ def test_reading_before_subscribing_does_not_wait_for_ever(read: Callable[[Any],
         read(consumer)
 
 
-def test_what_asyncio_is_told() -> None:
+def test_blocking_clients_cannot_be_awaited() -> None:
     async def read() -> None:
         with rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer:
             async for _ in consumer:  # type: ignore[attr-defined]
@@ -92,24 +91,24 @@ def futures() -> tuple[RecordFuture, BatchFuture]:
     return RecordFuture(None, 0), BatchFuture("clicks", [])  # type: ignore[arg-type]
 
 
-def test_a_future_is_not_kafka_pythons() -> None:
+def test_future_get_points_to_result() -> None:
     for future in futures():
         with pytest.raises(AttributeError, match="result"):
             future.get(timeout=10)  # type: ignore[union-attr]
 
 
-def test_concurrent_futures_cannot_wait_for_ours() -> None:
+def test_concurrent_futures_wait_points_to_flush() -> None:
     for future in futures():
         with pytest.raises(AttributeError, match="flush"):
             concurrent.futures.wait([future])  # type: ignore[list-item]
 
 
-def test_an_address_is_a_setting_like_others() -> None:
+def test_producer_rejects_a_positional_address() -> None:
     with pytest.raises(ConfigError):
         rayqueue.Producer(ADDRESS)  # type: ignore[arg-type]
 
 
-def test_what_is_pickled_into_a_task_says_what_to_pass_instead() -> None:
+def test_consumers_and_futures_cannot_be_pickled() -> None:
     with rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer, pytest.raises(TypeError):
         pickle.dumps(consumer)
     for future in futures():
@@ -117,7 +116,7 @@ def test_what_is_pickled_into_a_task_says_what_to_pass_instead() -> None:
             pickle.dumps(future)
 
 
-def test_seconds_are_no_milliseconds() -> None:
+def test_timestamp_in_seconds_warns() -> None:
     with pytest.warns(RuntimeWarning):
         assert timestamp_ms(1_767_225_600) == 1_767_225_600
     with warnings.catch_warnings():
@@ -125,7 +124,7 @@ def test_seconds_are_no_milliseconds() -> None:
         assert timestamp_ms(1_767_225_600_000) == 1_767_225_600_000
 
 
-def test_one_name_is_no_list_of_letters() -> None:
+def test_string_is_rejected_where_a_list_is_expected() -> None:
     with rayqueue.Consumer(bootstrap_servers=ADDRESS) as consumer, pytest.raises(ConfigError):
         consumer.assign("clicks")  # type: ignore[arg-type]
     with rayqueue.AdminClient(ADDRESS) as admin, pytest.raises(ConfigError):
@@ -133,37 +132,30 @@ def test_one_name_is_no_list_of_letters() -> None:
 
 
 @pytest.mark.parametrize("name", [["clicks"], {"clicks": 0}, rayqueue.TopicPartition("clicks", 0), b"clicks", None, 5])
-def test_what_is_no_name_of_a_topic(name: Any) -> None:
-    """It is told so before anybody is asked."""
+def test_invalid_topic_name_is_rejected_without_a_request(name: Any) -> None:
     with rayqueue.AdminClient(ADDRESS) as admin:
-        for ask in (admin.describe_topic, admin.describe_topic_config, lambda it: admin.create_partitions(it, 5)):
+        for call in (
+            admin.describe_topic,
+            admin.describe_topic_config,
+            lambda topic: admin.create_partitions(topic, 5),
+        ):
             with pytest.raises(InvalidTopic):
-                ask(name)
+                call(name)
 
 
-def test_a_pattern_is_told_from_a_name_by_its_beginning() -> None:
+def test_pattern_is_not_a_valid_topic_name() -> None:
     with rayqueue.AdminClient(ADDRESS) as admin, pytest.raises(InvalidTopic):
         admin.describe_topic("clicks-.*")
 
 
-def test_headers_are_pairs() -> None:
+def test_headers_must_be_pairs() -> None:
     for headers in (5, "a=1", [("a", 1, 2)]):
         with pytest.raises(SerializationError):
             header_pairs(headers)  # type: ignore[arg-type]
 
 
-def test_a_wrong_address_is_not_waited_for_in_silence(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    now = [0.0]
-    later = lambda _: now.__setitem__(0, now[0] + SILENCE_MAX_S / 2)  # noqa: E731
-    seen_by(monkeypatch, cluster_client, "time", monotonic=lambda: now[0], sleep=later)
-
-    def call(_: float) -> None:
-        raise BrokerNotAvailable("nobody there")
-
-    client = ClusterClient(AdminConfig.parse({"bootstrap.servers": ADDRESS}))
-    with pytest.raises(BrokerNotAvailable):
-        client.retry(call, 10 * SILENCE_MAX_S)
-    said = [record.getMessage() for record in caplog.records if record.name == cluster_client.__name__]
-    assert sum("nobody there" in text for text in said) == 1
+def test_long_retries_are_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(network, "RETRY_WARNING_S", 0.0)
+    with rayqueue.AdminClient(ADDRESS, request_timeout_ms="1s") as admin, pytest.raises(BrokerNotAvailable):
+        admin.list_topics()
+    assert sum(ADDRESS in record.getMessage() for record in caplog.records if record.levelname == "WARNING") == 1
