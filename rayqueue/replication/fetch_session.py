@@ -32,13 +32,12 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.replication.context import TICK_INTERVAL_S
 from rayqueue.replication.isr import FollowerState
-from rayqueue.replication.partition import Partition
+from rayqueue.replication.partition import MAX_INLINE_BYTES, Partition
 from rayqueue.replication.replica_manager import ReplicaManager
 from rayqueue.storage.segment import LogSlice
 
 MAX_SUBSCRIPTIONS = 100_000
 MAX_PARTS_PER_RESPONSE = 1024
-MAX_INLINE_BYTES = 32 * 1024  # A consumer that maps the segment files reads larger amounts from there.
 SUBSCRIPTIONS_PER_STEP = 1_000  # A larger fetch request is applied over several iterations of the loop.
 
 
@@ -271,6 +270,8 @@ class ConsumerSubscription(Subscription):
             if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small():
                 return partition.high_watermark
             partition.write_index()  # The consumer finds the committed batches through the index file.
+            if self.offset < partition.high_watermark:
+                self.sent_state = ()  # The consumer needs a part without batches, even if the watermarks are the same.
             self.offset = partition.high_watermark
             return -1
         if 0 <= self._end <= self.offset:

@@ -82,6 +82,7 @@ ACKS_ALL = -1
 
 # The limit for the recent batches that all partitions of a process keep in memory until they are committed.
 MAX_CACHED_BYTES = 64 << 20
+MAX_INLINE_BYTES = 32 * 1024  # A consumer that maps the segment files reads larger amounts from there.
 
 MIN_FETCH_BACKOFF_S = 0.005  # A new leader usually learns of its election within milliseconds of its followers.
 MAX_DISK_BACKOFF_S = 5.0
@@ -429,7 +430,8 @@ class Partition:
     ) -> None:
         """Wakes the followers, and keeps one copy of the batches for all subscribers at the tail of the log."""
         context, base_offset = self._context, batches[0].header.base_offset
-        has_subscribers = self._streaming_consumers > 0
+        is_small = len(batches[0].body) < MAX_INLINE_BYTES
+        has_subscribers = bool(self.consumers if is_small else self._streaming_consumers)
         for follower in leader.followers.values():
             if follower.end_offset >= base_offset:
                 follower.caught_up_s = context.loop.time()  # An idle follower had nothing to acknowledge until now.
