@@ -400,7 +400,8 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
     max_partition_fetch_bytes: int = setting(
         8 << 20,
         byte_size(1024),
-        "Maximum amount of data to prefetch from one partition, in bytes.",
+        "Amount of data to prefetch for each partition, in bytes. The partitions on one replica actor share their "
+        "amounts, up to `fetch.max.bytes`.",
         aliases=["fetch.message.max.bytes"],
     )
     exclude_internal_topics: bool = setting(
@@ -419,7 +420,8 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
     mapped_reads: bool = setting(
         True,
         boolean,
-        "Whether to memory-map the segment files of a replica on the same host instead of reading over a socket.",
+        "Whether to memory-map the segment files of a replica on the same host instead of reading over a socket. "
+        "The asyncio consumer's default is false.",
     )
     value_deserializer: Any = setting(
         None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, or a function that takes bytes."
