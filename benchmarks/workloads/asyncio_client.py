@@ -1,7 +1,8 @@
 """The throughput of the asyncio clients, compared with rayqueue's own blocking clients.
 
-Both sides run the same loop with the same settings, on the standard library's event loop. The round trip awaits the
-acknowledgement of each record and reads it back before it sends the next one.
+Both sides run the same loop with the same settings, and both consumers read over a socket. The asyncio side uses the
+standard library's event loop. The round trip awaits the acknowledgement of each record and reads it back before it
+sends the next one.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def _blocking(connection: dict[str, Any], topic: str, records: int, round_trips:
     with (
         rayqueue.Producer(PRODUCER_TUNINGS[RAYQUEUE][0], **connection) as bulk_producer,
         rayqueue.Producer(**connection) as producer,
-        rayqueue.Consumer(topic, auto_offset_reset="earliest", **connection) as consumer,
+        rayqueue.Consumer(topic, auto_offset_reset="earliest", mapped_reads=False, **connection) as consumer,
     ):
         for client in (bulk_producer, producer):  # These records open the connections.
             client.produce(topic, b"").result()
@@ -85,7 +86,7 @@ async def _with_asyncio(connection: dict[str, Any], topic: str, records: int, ro
     async with (
         aio.Producer(PRODUCER_TUNINGS[RAYQUEUE][0], **connection) as bulk_producer,
         aio.Producer(**connection) as producer,
-        aio.Consumer(topic, auto_offset_reset="earliest", **connection) as consumer,
+        aio.Consumer(topic, auto_offset_reset="earliest", mapped_reads=False, **connection) as consumer,
     ):
         for client in (bulk_producer, producer):
             await client.send_and_wait(topic, b"")

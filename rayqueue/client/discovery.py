@@ -9,6 +9,7 @@ Ray's gRPC connections do not survive `fork`. A forked child therefore uses the 
 from __future__ import annotations
 
 import os
+import threading
 from typing import NamedTuple
 
 from rayqueue.client.network import Security
@@ -29,6 +30,8 @@ class _Location(NamedTuple):
 _locations: dict[str, _Location] = {}
 # The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
 _inherited: dict[str, _Location] = {}
+# A lookup that has connected to Ray disconnects at its end, which would break a concurrent lookup.
+_lookup_lock = threading.Lock()
 
 
 def configured_security(config: CommonConfig) -> Security:
@@ -77,7 +80,7 @@ def _ask_ray(name: str) -> _Location:
     from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session  # Importing Ray takes a second.
 
     ray_actors.check_cluster_name(name)
-    with ray_session.attached():
+    with _lookup_lock, ray_session.attached():
         overview = lifecycle.overview(name)
     return remember(name, overview.bootstrap_servers, overview.options.token, overview.options.config)
 
@@ -94,4 +97,10 @@ def forget(name: str) -> None:
     _locations.pop(name, None)
 
 
-os.register_at_fork(after_in_child=lambda: _inherited.update(_locations))
+def _after_fork_in_child() -> None:
+    global _lookup_lock
+    _lookup_lock = threading.Lock()
+    _inherited.update(_locations)
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

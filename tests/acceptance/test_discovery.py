@@ -23,8 +23,13 @@ SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topi
 
 
 @pytest.fixture(scope="module")
-def name(ray_connection, tmp_path_factory):
-    config = {**SMALL, **tls_config(tmp_path_factory.mktemp("tls")), "token": "secret"}
+def tls(tmp_path_factory):
+    return tls_config(tmp_path_factory.mktemp("tls"))
+
+
+@pytest.fixture(scope="module")
+def name(ray_connection, tls):
+    config = {**SMALL, **tls, "token": "secret"}
     with rayqueue.testing.cluster(config=config) as cluster:
         yield cluster.name
 
@@ -159,3 +164,11 @@ def test_concurrent_clients_in_a_process_without_a_ray_connection(name, run):
         assert not ray.is_initialized()
     """
     run(sys.executable, "-c", textwrap.dedent(script), name)
+
+
+def test_status_command_with_explicit_addresses(name, tls, topic, group, run):
+    with rayqueue.AdminClient(cluster=name) as admin:
+        admin.reset_group_offsets(group, topics=[topic])
+    options = ["-b", rayqueue.connect(name).bootstrap_servers, "--token", "secret"]
+    result = run(*COMMAND, "status", *options, "--ssl-ca-location", tls["ssl.ca.location"])
+    assert group in result.stdout

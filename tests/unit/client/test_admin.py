@@ -1,4 +1,4 @@
-"""The admin client's descriptions, and its handling of lost responses."""
+"""The admin client's descriptions, and its handling of lost responses and frozen servers."""
 
 from __future__ import annotations
 
@@ -15,9 +15,16 @@ from rayqueue.client.descriptions import (
     number_spans,
 )
 from rayqueue.client.network import NetworkClient
-from rayqueue.errors import BrokerNotAvailable, InvalidPartitions, NoReassignmentInProgress, TopicAlreadyExists
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    InvalidPartitions,
+    NoReassignmentInProgress,
+    RequestTimeout,
+    TopicAlreadyExists,
+)
 from rayqueue.testing import InProcessCluster
 from rayqueue.types import TopicPartition
+from tests.unit.actors.servers import blocked_loop
 
 
 def offset(committed: int | None, start: int | None, end: int | None) -> GroupOffset:
@@ -107,3 +114,22 @@ def test_cancelling_a_reassignment_keeps_the_throttle_unless_one_is_given(tmp_pa
                 admin.reassign_partitions({("a", 0): None}, throttle)
         admin.reassign_partitions({("a", 0): [0]})
     assert throttles == [-1, 5, 0]
+
+
+def test_servers_that_freeze_after_the_client_has_connected(tmp_path):
+    config = {"broker.session.timeout.ms": "60s", "process.hang.timeout.ms": "60s"}
+    with InProcessCluster(tmp_path, config=config) as cluster, AdminClient(cluster.bootstrap_servers) as patient:
+        patient.create_topic("a")
+        patient.reset_group_offsets("g", topics=["a"])
+        with AdminClient(cluster.bootstrap_servers, request_timeout_ms="1s") as admin:
+            assert admin.describe_group("g").lag == 0
+            with blocked_loop(cluster._replicas[0, 0]):
+                (partition,) = admin.describe_topic("a").partitions
+                assert partition.error and partition.end_offset is None
+                with pytest.raises((RequestTimeout, BrokerNotAvailable)):
+                    admin.delete_records({("a", 0): 0})
+            with blocked_loop(cluster._groups[0]), pytest.raises((RequestTimeout, BrokerNotAvailable)):
+                admin.list_groups()
+            with blocked_loop(cluster._brokers[0]), pytest.raises((RequestTimeout, BrokerNotAvailable)):
+                admin.create_topic("b")
+            assert admin.list_topics() == ["a"]
