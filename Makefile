@@ -5,6 +5,7 @@
 #   make docs         Build the documentation site in build/site
 #   make test         Run the fast tests
 #   make test-slow    Run the slow tests, including the documentation examples
+#   make test-asyncio Run the acceptance tests with the asyncio clients (part of test-slow)
 #   make coverage     Measure the test coverage of the state machines
 #   make soak         Run long randomized, crash and simulation tests
 #   make chaos        Inject random faults into a cluster on Ray
@@ -34,7 +35,7 @@ DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
 
-.PHONY: help demo ingest-demo docs test test-slow coverage soak chaos chaos-check bench
+.PHONY: help demo ingest-demo docs test test-slow test-asyncio coverage soak chaos chaos-check bench
 .PHONY: lint format types wheel clean distclean
 
 help:
@@ -87,6 +88,14 @@ test: $(DEV)
 # One process runs the tests that need Ray, and the other one runs the rest.
 test-slow: $(DEV)
 	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
+	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
+
+# The other acceptance files test the command line, Ray, or the asyncio clients directly.
+ASYNCIO_TESTS := admin compaction connections consumer consumer_concurrency consumer_faults coordinators corruption \
+  disk_faults group_admin group_faults group_offsets groups network_faults pandas producer quarantine reassignment \
+  replication retention topic_changes
+test-asyncio: $(DEV)
+	$(PYTEST) -n $(JOBS) --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
 
 CORES := client coordination groups replication
 coverage: $(DEV)

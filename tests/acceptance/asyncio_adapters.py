@@ -71,7 +71,7 @@ class _BlockingFuture:
         self._future = future
 
     def done(self) -> bool:
-        return _call(self._future.done)
+        return self._future.done()
 
     def result(self, timeout: float | None = None) -> Any:
         return self._wait(timeout).result()
@@ -79,15 +79,17 @@ class _BlockingFuture:
     def exception(self, timeout: float | None = None) -> BaseException | None:
         return self._wait(timeout).exception()
 
-    def _wait(self, timeout: float | None) -> asyncio.Future[Any]:
+    def _wait(self, timeout: float | None) -> Any:
+        """Returns a future that is done and has the same outcome."""
+
         async def wait() -> asyncio.Future[Any]:
             task = asyncio.ensure_future(self._future)
-            await asyncio.wait([task], timeout=None if self._future.done() else timeout)
+            await asyncio.wait([task], timeout=timeout)
             if not task.done():
                 raise FutureTimeout
             return task
 
-        return _run(wait())
+        return self._future if self._future.done() else _run(wait())
 
 
 class _Adapter:
