@@ -206,7 +206,9 @@ class Sender:
             return
         scheduler.busy = True
         now = batch.created
-        if topic.pending[0] is not topic.open_batch:
+        if not topic.pending:
+            due = False  # A signal handler has produced another record, and has sent both.
+        elif topic.pending[0] is not topic.open_batch:
             due = len(self._in_flight) < self._config.max_in_flight or self._is_eager(now)
         else:
             due = (not self._linger or bool(self._accumulator.memory_waiters)) and (

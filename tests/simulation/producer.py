@@ -1,0 +1,293 @@
+"""A simulated cluster for the producer's core, which runs on the real scheduler, network client and metadata cache.
+
+The logs use the leader's real checks of sequence numbers. Time advances only when a test advances it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import google_crc32c
+import pyarrow as pa
+
+from rayqueue.client.futures import BatchFuture, FutureContext, RecordFuture
+from rayqueue.client.idempotence import FixedIdentity
+from rayqueue.client.metadata import ClusterMetadata
+from rayqueue.client.network import Connection, NetworkClient
+from rayqueue.client.producer_core import ProducerCore, WouldBlock
+from rayqueue.client.scheduler import Operation, Scheduler
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
+from rayqueue.net import framing
+from rayqueue.protocol.api import HANDSHAKE, HandshakeResponse, Identity, encode
+from rayqueue.protocol.batch_header import BatchHeader
+from rayqueue.protocol.controller import (
+    INIT_PRODUCER_ID,
+    METADATA,
+    InitProducerIdResponse,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+from rayqueue.protocol.ipc import split_message, wire_crc
+from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.replication.producer_state import ProducerStateManager
+
+TOPIC = "t"
+BROKER = "broker"
+LEADERS = ("a", "b")
+_API_VERSIONS = {api.key: (api.version, api.version) for api in (METADATA, INIT_PRODUCER_ID, PRODUCE)}
+
+
+class Partition:
+    """A log of values. `leader` is a host name, or None."""
+
+    def __init__(self, leader: str | None) -> None:
+        self.leader = leader
+        self.leader_epoch = 0
+        self.values: list[bytes] = []
+        self.producers = ProducerStateManager()
+
+    def elect(self, leader: str | None) -> None:
+        self.leader, self.leader_epoch = leader, self.leader_epoch + 1
+
+    def append(self, header: ProduceBatch, values: list[bytes]) -> int:
+        identity = header.producer_id, header.producer_epoch, header.base_sequence
+        original = self.producers.check(*identity, len(values))
+        if original is not None:
+            return original.base_offset
+        start = len(self.values)
+        self.values += values
+        end = len(self.values)
+        self.producers.append(BatchHeader(start, end - 1, len(values), 0, *identity, 0, 0, 0, 0), 0, end)
+        return start
+
+
+class Cluster:
+    """One topic, a broker that always responds, and two hosts that lead the partitions.
+
+    Attributes:
+        dead: The hosts that refuse connections.
+        frozen: The hosts that `SimulatedProducer.advance` does not serve.
+        before_append: Can raise an error for the values of a batch.
+        after_append: Can raise an error for a batch that the log contains.
+        requests: All produce requests that were sent, each with its messages.
+    """
+
+    def __init__(self, partitions: int = 1) -> None:
+        self.now = 0.0
+        self.dead: set[str] = set()
+        self.frozen: set[str] = set()
+        self.before_append: Callable[[list[bytes]], None] = lambda values: None
+        self.after_append: Callable[[list[bytes]], None] = lambda values: None
+        self.requests: list[tuple[ProduceRequest, list[Any]]] = []
+        self.transports: list[Transport] = []
+        self.topic_config: dict[str, str] = {}
+        self.first_epoch = 0
+        self._last_id = 0
+        self.create_topic(partitions)
+
+    def create_topic(self, partitions: int) -> None:
+        """Replaces the topic. With 0 partitions, it only deletes the topic."""
+        self._last_id += 1
+        self.topic_id = self._last_id.to_bytes(16, "big")
+        self.partitions = [Partition(LEADERS[number % 2]) for number in range(partitions)]
+
+    def respond(self, host: str, key: int, request: Any, messages: list[Any]) -> Any:
+        if key == HANDSHAKE.key:
+            return HandshakeResponse(Identity("replica", "cluster", 0, host), _API_VERSIONS, 64)
+        if key == INIT_PRODUCER_ID.key:
+            self._last_id += 1
+            return InitProducerIdResponse(self._last_id, self.first_epoch)
+        if key == METADATA.key:
+            partitions = [
+                PartitionInfo(number, 0 if p.leader else -1, p.leader_epoch, [0], [0], p.leader or "", 1, "")
+                for number, p in enumerate(self.partitions)
+            ]
+            topic = TopicInfo(
+                TOPIC, self.topic_id, serialize_schema(DEFAULT_SCHEMA), False, "", self.topic_config, partitions
+            )
+            return MetadataResponse("cluster", 0, [], "", 0, 0, [topic] if partitions else [])
+        results = [self._append(host, *batch) for batch in zip(request.batches, messages, strict=True)]
+        return ProduceResponse(results) if request.acks else None
+
+    def _append(self, host: str, header: ProduceBatch, message: bytes) -> ProduceResult:
+        parts = split_message(pa.py_buffer(message))
+        assert header.crc == wire_crc(parts, google_crc32c.value(parts.body))
+        batch = pa.ipc.read_record_batch(pa.ipc.read_message(message), DEFAULT_SCHEMA)
+        values, times = batch["value"].to_pylist(), batch["timestamp"].cast(pa.int64()).to_pylist()
+        assert (header.record_count, header.min_timestamp, header.max_timestamp) == (len(values), min(times), max(times))
+        try:
+            if header.topic_id != self.topic_id:
+                raise UnknownTopicOrPartition("unknown topic id")
+            partition = self.partitions[header.partition]
+            if partition.leader != host:
+                raise NotLeaderOrFollower("another host leads")
+            self.before_append(values)
+            offset = partition.append(header, values)
+            self.after_append(values)
+        except RayQueueError as error:
+            return ProduceResult(-1, -1, error.code, str(error))
+        return ProduceResult(offset, -1)
+
+
+class Transport:
+    """A connection in memory. Its requests can still arrive after the client has closed it."""
+
+    is_local = in_foreground = False
+    unsent_bytes = 0
+
+    def __init__(self, cluster: Cluster, connection: Connection) -> None:
+        self.cluster = cluster
+        self.connection = connection
+        self.host = connection.endpoint.host
+        self.requests: deque[tuple[int, int, Any, list[Any]]] = deque()
+        cluster.transports.append(self)
+
+    def write(self, pieces: list[Any]) -> None:
+        frame = memoryview(b"".join(pieces))
+        key, _, correlation_id, _ = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
+        request, messages = None, []
+        if key == PRODUCE.key:
+            body, messages = framing.split_body(frame, framing.REQUEST_HEADER_END, True)
+            request = PRODUCE.decode_request(body)
+            self.cluster.requests.append((request, messages))
+        self.requests.append((key, correlation_id, request, messages))
+
+    def close(self) -> None:
+        pass
+
+    def serve(self, lose_response: bool = False) -> None:
+        """Executes the oldest request."""
+        key, correlation_id, request, messages = self.requests.popleft()
+        if self.host in self.cluster.dead:
+            self.disconnect()
+            return
+        response = self.cluster.respond(self.host, key, request, messages)
+        if lose_response:
+            self.disconnect()
+        elif response is not None and not self.connection.closed:
+            (frame,) = framing.build_frame(framing.RESPONSE_HEADER.pack(correlation_id, 0), encode(response))
+            self.connection.receive_buffer[: len(frame)] = frame
+            self.connection.bytes_received(len(frame))
+
+    def disconnect(self) -> None:
+        self.connection.close(BrokerNotAvailable("disconnected"))
+
+
+class SimulatedProducer:
+    """A producer core with the parts of a driver. It also acts as the callback executor."""
+
+    started = True
+
+    def __init__(self, cluster: Cluster, seed: int = 0, identity: FixedIdentity | None = None, **settings: Any) -> None:
+        self.cluster = cluster
+        self.config = ProducerConfig.parse({"bootstrap_servers": f"{BROKER}:1", **settings})
+        self.scheduler = Scheduler(lambda: cluster.now)
+        self.transports: list[Transport] = []
+        self._callbacks: deque[Callable[[], object]] = deque()
+        metadata = ClusterMetadata(NetworkClient(self.config, self.scheduler, self._open_transport, seed=seed))
+        context = FutureContext(self, lambda: None)
+        self.core = ProducerCore(self.config, metadata, threading.RLock(), context, identity=identity)
+        self.call(lambda: self.core.find_topic(TOPIC))
+
+    def _open_transport(self, connection: Connection) -> Any:
+        self.transports.append(Transport(self.cluster, connection))
+        return self.transports[-1]
+
+    def start(self) -> None:
+        pass
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        self._callbacks.append(callback)
+
+    def stop(self) -> None:
+        pass
+
+    def process(self, event: Callable[[], object] = lambda: None) -> None:
+        """Handles an event and the scheduler's work, as a driver does."""
+        scheduler = self.scheduler
+        interrupted, scheduler.busy = scheduler.busy, True
+        if interrupted:
+            scheduler.recover()
+        event()
+        scheduler.run_due()
+        assert not scheduler.ready, "The scheduler is spinning."
+        scheduler.busy = False
+        while self._callbacks:
+            self._callbacks.popleft()()
+
+    def advance(self, seconds: float = 0.0, until: Callable[[], bool] = lambda: False) -> None:
+        """Serves all requests to hosts that are not frozen, while the time passes."""
+        end = self.cluster.now + seconds
+        while True:
+            self.process()
+            while waiting := [t for t in self.transports if t.requests and t.host not in self.cluster.frozen]:
+                self.process(waiting[0].serve)
+            if until() or self.cluster.now >= end:
+                return
+            delay = self.scheduler.delay()
+            self.cluster.now = min(end, self.cluster.now + (seconds if delay is None else delay + 1e-9))
+
+    def run(self, operation: Operation[Any]) -> Any:
+        task = self.scheduler.start(operation)
+        self.advance(1000, until=lambda: task.done)
+        assert task.done
+        return task.result()
+
+    def call(self, call: Callable[[], Any]) -> Any:
+        while True:
+            try:
+                return call()
+            except WouldBlock as blocked:
+                self.run(blocked.wait(self.config.max_block_ms / 1000))
+                call = blocked.resume
+
+    def produce(
+        self, value: bytes = b"v", key: bytes | None = None, partition: int | None = None, on_delivery: Any = None
+    ) -> RecordFuture:
+        return self.call(lambda: self.core.produce(TOPIC, value, key, partition, None, None, on_delivery))
+
+    def produce_table(self, values: list[bytes], key: bytes | None = None, partition: int | None = None) -> BatchFuture:
+        topic, _ = self.call(lambda: self.core.find_topic(TOPIC, partition))
+        table = pa.table({"value": values, "key": pa.array([key] * len(values), pa.binary())})
+        batches = self.core.prepare_table(topic, table, None, partition)
+        for batch in batches:
+            batch.partition()
+            self.call(lambda batch=batch: self.core.append(batch))
+        return BatchFuture(TOPIC, batches)
+
+    def flush(self) -> None:
+        """Waits for all outcomes, and checks that the producer then holds nothing."""
+        assert self.run(self.core.flush(None)) == 0
+        assert not self.core.accumulator.incomplete
+        assert self.core.accumulator.available_memory == self.config.buffer_memory
+
+    def random_event(self, random: Random) -> None:
+        """Serves a request, lets time pass, or causes a fault."""
+        cluster = self.cluster
+        event = random.choices(["serve", "time", "disconnect", "elect", "kill", "revive"], [70, 20, 2, 2, 1, 3])[0]
+        waiting = [transport for transport in self.transports if transport.requests]
+        if event == "serve" and waiting:
+            # A request on a closed connection is usually lost. Otherwise it arrives late.
+            transport = random.choice(waiting)
+            if transport.connection.closed and random.random() < 0.5:
+                transport.requests.clear()
+            else:
+                self.process(lambda: transport.serve(lose_response=random.random() < 0.04))
+        elif event == "time":
+            cluster.now += random.choice([0.001, 0.005, 0.03])
+        elif event == "disconnect":
+            self.process(random.choice(self.transports[-3:]).disconnect)
+        elif event == "elect":
+            random.choice(cluster.partitions).elect(random.choice([*LEADERS, *LEADERS, None]))
+        elif event == "kill":
+            cluster.dead.add(random.choice(LEADERS))
+        elif event == "revive":
+            cluster.dead.clear()
+        self.process()
