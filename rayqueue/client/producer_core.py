@@ -434,6 +434,7 @@ class ProducerCore:
 
     def _abort(self) -> None:
         self.reject_new_records()
+        self.topics.clear()
         undelivered = self.accumulator.undelivered()
         if undelivered:
             self._aborted_records += undelivered

@@ -121,7 +121,11 @@ class Cluster:
         assert header.crc == wire_crc(parts, google_crc32c.value(parts.body))
         batch = pa.ipc.read_record_batch(pa.ipc.read_message(message), DEFAULT_SCHEMA)
         values, times = batch["value"].to_pylist(), batch["timestamp"].cast(pa.int64()).to_pylist()
-        assert (header.record_count, header.min_timestamp, header.max_timestamp) == (len(values), min(times), max(times))
+        assert (header.record_count, header.min_timestamp, header.max_timestamp) == (
+            len(values),
+            min(times),
+            max(times),
+        )
         try:
             if header.topic_id != self.topic_id:
                 raise UnknownTopicOrPartition("unknown topic id")
