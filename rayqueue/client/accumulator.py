@@ -49,6 +49,7 @@ from rayqueue.client.serialization import (
 )
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.ipc import declared_decompressed_size
@@ -412,8 +413,10 @@ def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
     return table.take(pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))]))
 
 
-def _encode_table(slices: list[BatchSlice], table: pa.RecordBatch, codec: str) -> ProducerBatch:
-    message, crc = encode_batch(table, codec)
+def _encode_table(
+    slices: list[BatchSlice], table: pa.RecordBatch, codec: str, memory: ClientMemory | None = None
+) -> ProducerBatch:
+    message, crc = encode_batch(table, codec, memory)
     column = table.column(table.num_columns - 1)
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
@@ -448,7 +451,7 @@ class PartitionQueue:
         self.failures = 0
         self.last_error: RayQueueError | None = None
 
-    def build_batch(self) -> ProducerBatch | None:
+    def build_batch(self, memory: ClientMemory | None) -> ProducerBatch | None:
         """Removes as many slices as fit into one batch, and encodes them. Returns None if there are no slices."""
         queue = self.slices
         if not queue:
@@ -483,7 +486,7 @@ class PartitionQueue:
             batch = ProducerBatch(slices, count, message, crc, min(times), max(times))
         else:
             table = data if len(slices) == 1 else pa.concat_batches([piece.data for piece in slices])
-            batch = _encode_table(slices, table, self.topic.codec)
+            batch = _encode_table(slices, table, self.topic.codec, memory)
         for _ in slices:
             queue.popleft()
         return batch

@@ -33,15 +33,18 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.net.framing import Buffer, check_version
+from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
     PRODUCE,
+    SHARE_MEMORY,
     ProduceBatch,
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
+    SharedMemory,
 )
 
 log = logging.getLogger("rayqueue.producer")
@@ -66,7 +69,11 @@ _STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOr
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
-    """A produce request with at most one batch for each partition. The sizes are in bytes."""
+    """A produce request with at most one batch for each partition. The sizes are in bytes.
+
+    The request refers to its batches until the response arrives, even if they have expired. This prevents the reuse of
+    their shared memory while the leader may still read it.
+    """
 
     connection: Connection
     sent_at: float
@@ -109,6 +116,7 @@ class Sender:
         self._producer_id_task: Task[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
         self._windows: dict[Connection, int] = {}  # The number of further requests that each connection accepts.
+        self._shared_memory: dict[Connection, ClientMemory] = {}
         self._timer: Timer | None = None
         self._run_requested = False
         self._last_sent_at = self._last_leader_check = -math.inf
@@ -321,11 +329,32 @@ class Sender:
         except RayQueueError as error:
             self._scheduler.call_soon(partial(connection.close, error))
             return
+        # Without responses, the producer would not know when the leader has read the shared memory.
+        if connection.transport.is_local and self._config.acks != 0:
+            on_response = partial(self._on_shared_memory, connection)
+            connection.send(SHARE_MEMORY, Empty(), on_response, self._network.request_timeout)
+        else:
+            self._open_window(connection)
+
+    def _on_shared_memory(
+        self, connection: Connection, offer: SharedMemory | RayQueueError, _: Sequence[Buffer]
+    ) -> None:
+        if connection.closed:
+            return
+        if isinstance(offer, SharedMemory):
+            try:
+                self._shared_memory[connection] = ClientMemory(offer)
+            except (OSError, ValueError) as error:
+                log.debug("Failed to share memory with %s, so batches use the socket: %s", connection.address, error)
+        self._open_window(connection)
+
+    def _open_window(self, connection: Connection) -> None:
         limit = 1 if self._config.acks == 0 else min(self._config.max_in_flight, connection.handshake.max_in_flight)
         self._windows[connection] = max(1, limit)
         self.request_run()
 
     def _on_disconnected(self, connection: Connection) -> None:
+        self._shared_memory.pop(connection, None)
         if self._windows.pop(connection, None) is None:
             return
         now = self._scheduler.now()
@@ -392,7 +421,7 @@ class Sender:
                 if not windows.get(connection) or (request is not None and request.size >= max_size):
                     continue
                 try:
-                    encoded = state.next_batch(queue.build_batch)
+                    encoded = state.next_batch(partial(queue.build_batch, self._shared_memory.get(connection)))
                 except Exception as error:
                     if in_caller or queue.slices[0].batch is None:
                         raise
@@ -427,25 +456,26 @@ class Sender:
                 self._send(request)
 
     def _send(self, request: InFlightRequest) -> None:
+        config, connection = self._config, request.connection
+        memory = self._shared_memory.get(connection)
         headers, messages = [], []
         for queue, batch in request.batches:
-            messages.append(batch.message)
-            headers.append(
-                ProduceBatch(
-                    queue.topic_id,
-                    queue.partition,
-                    queue.leader_epoch,
-                    queue.sequence.producer_id,
-                    queue.sequence.epoch,
-                    batch.sequence,
-                    batch.record_count,
-                    batch.min_timestamp,
-                    batch.max_timestamp,
-                    batch.attributes,
-                    batch.crc,
-                )
+            header = ProduceBatch(
+                queue.topic_id,
+                queue.partition,
+                queue.leader_epoch,
+                queue.sequence.producer_id,
+                queue.sequence.epoch,
+                batch.sequence,
+                batch.record_count,
+                batch.min_timestamp,
+                batch.max_timestamp,
+                batch.attributes,
+                batch.crc,
             )
-        config, connection = self._config, request.connection
+            headers.append(header)
+            if memory is None or type(batch.message) is bytes or not memory.refer(header, batch.message):
+                messages.append(batch.message)
         self._in_flight[request] = None
         self._windows[connection] -= 1
         self._last_sent_at = request.sent_at

@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
+from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.protocol.ipc import PREFIX_SIZE, crc_of
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
@@ -255,10 +256,18 @@ def value_offsets(column: pa.Array, dtype: type[np.int32 | np.int64]) -> npt.NDA
 # IPC messages
 
 
-def encode_batch(batch: pa.RecordBatch, codec: str) -> tuple[pa.Buffer, int]:
-    """Returns the IPC message of a batch and its `ipc.wire_crc`. The codec is "none", "lz4" or "zstd"."""
+def encode_batch(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None = None) -> tuple[pa.Buffer, int]:
+    """Returns the IPC message of a batch and its `ipc.wire_crc`.
+
+    Args:
+        batch: The records.
+        codec: "none", "lz4" or "zstd".
+        memory: The memory shared with the leader. A large uncompressed message is written there if it fits.
+    """
     if codec == "none":
-        message = batch.serialize()
+        message = memory.write(batch) if memory and batch.get_total_buffer_size() >= BATCH_BYTES_MIN else None
+        if message is None:
+            message = batch.serialize()
     else:
         # Only the stream writer compresses. It adds the schema before the message and an end marker after it.
         sink = pa.BufferOutputStream()

@@ -160,6 +160,21 @@ def test_table_larger_than_the_buffer_has_one_outcome(env: Env):
     assert env.read_numbers(topic) == list(range(1000))
 
 
+def test_large_tables_survive_restarts_of_the_leader(single: Env):
+    topic, producer, count = single.topic(2), single.producer(), 0
+    for _ in range(3):
+        for _ in range(20):
+            values = [(b"%d" % number).ljust(50_000, b".") for number in range(count, count + 10)]
+            producer.produce_batch(topic, pa.table({"value": values}), partition=0)
+            producer.produce(topic, b"-1", partition=1)
+            count += 10
+        single.restart_replica(0)
+    assert producer.flush(TIMEOUT) == 0
+    stored = single.read_numbers(topic)
+    assert [number for number in stored if number >= 0] == list(range(count))
+    assert stored.count(-1) == 60
+
+
 def test_threads_wait_for_a_small_buffer(env: Env):
     topic, producer = env.topic(), env.producer(buffer_memory=4000, **LINGER)
     with ThreadPoolExecutor(4) as pool:
