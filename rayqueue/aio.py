@@ -658,20 +658,21 @@ class Producer(BaseProducer[AsyncioDriver]):
     def _open(self) -> None:
         driver = AsyncioDriver(self._config)
         context = FutureContext(_LoopCallbacks(driver), driver.bind)
-        core = ProducerCore(self._config, driver.metadata, driver.lock, context, AsyncRecordFuture)
+        core = ProducerCore(self._config, driver.metadata, driver.lock, context)
         driver.manage(self, core.close_abandoned)
         self._finalizer = weakref.finalize(self, _warn_if_undelivered, driver, core)
         # For each topic with calls that must wait, the futures that give those calls their turn.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._calls_until_yield = _CALLS_PER_YIELD
-        self._core, self._driver = core, driver
+        self._core, self._topics, self._future_type = core, core.topics, AsyncRecordFuture
+        self._driver = driver
 
     def _bind(self) -> None:
         self._reopen_after_fork()
         self._core.check_open()
         self._driver.bind()
 
-    async def produce(
+    async def produce(  # type: ignore[override]
         self,
         topic: str,
         value: Any = None,
@@ -690,15 +691,15 @@ class Producer(BaseProducer[AsyncioDriver]):
         if driver.loop is not asyncio.get_running_loop() or driver.forked:
             self._bind()
         self._calls_until_yield -= 1
+        call = None
         if self._calls_until_yield > 0 and not (self._waiting and str(topic) in self._waiting):
             try:
-                return self._core.produce(topic, value, key, partition, headers, timestamp, on_delivery)  # type: ignore[return-value]
+                return BaseProducer.produce(self, topic, value, key, partition, headers, timestamp, on_delivery)  # type: ignore[return-value]
             except WouldBlock as blocked:
                 call = blocked.resume
-        else:
-            call = partial(self._core.produce, topic, value, key, partition, headers, timestamp, on_delivery)
+        arguments = (topic, value, key, partition, headers, timestamp, on_delivery)
         async with self._in_order(topic) as deadline:
-            return await self._call(call, deadline)  # type: ignore[no-any-return]
+            return await self._resume(call or partial(BaseProducer.produce, self, *arguments), deadline)
 
     send = produce
 
@@ -730,7 +731,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         else:
             inline = isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
         async with self._in_order(topic) as deadline:
-            state, partition = await self._call(partial(core.find_topic, topic, partition), deadline)
+            state, partition = await self._resume(partial(core.find_topic, topic, partition), deadline)
             prepare = partial(core.prepare_table, state, data, key_column, partition)
             batches = prepare() if inline else await asyncio.to_thread(prepare)
             for batch in batches:
@@ -738,7 +739,7 @@ class Producer(BaseProducer[AsyncioDriver]):
                     batch.partition()
                 else:
                     await asyncio.to_thread(batch.partition)
-                await self._call(partial(core.append, batch), deadline if batch is batches[0] else None)
+                await self._resume(partial(core.append, batch), deadline if batch is batches[0] else None)
         return AsyncBatchFuture(topic, batches)
 
     @asynccontextmanager
@@ -762,13 +763,16 @@ class Producer(BaseProducer[AsyncioDriver]):
             else:
                 del self._waiting[str(topic)]
 
-    async def _call(self, call: Callable[[], Any], deadline: float | None) -> Any:
+    def _call(self, call: Callable[[], Any]) -> Any:
+        return call()
+
+    async def _resume(self, call: Callable[[], Any], deadline: float | None) -> Any:
         """Makes a call of the core. If it would block, waits until the deadline at most, and resumes it."""
         while True:
             try:
                 return call()
             except WouldBlock as blocked:
-                wait, call = blocked.wait, blocked.resume
+                wait, call = blocked.wait, blocked.resume or call
             await self._driver.run(wait(None if deadline is None else max(0.0, deadline - time.monotonic())))
 
     async def flush(self, timeout: float | None = None) -> int:

@@ -11,17 +11,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial
+from time import time_ns
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
-from rayqueue.client.accumulator import OnDelivery, TopicBatch
+from rayqueue.client.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.drivers import BlockingDriver, Driver
 from rayqueue.client.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.idempotence import FixedIdentity
 from rayqueue.client.producer_core import ProducerCore, WouldBlock
 from rayqueue.client.scheduler import Operation
-from rayqueue.client.serialization import Headers, make_serializer
+from rayqueue.client.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.errors import ClientClosed
@@ -35,10 +36,12 @@ INTERRUPTED_FLUSH_S = 3.0
 
 
 class BaseProducer(ABC, Generic[DriverT]):
-    """The settings and the life cycle that the blocking and the asyncio producer share."""
+    """The record path, the settings and the life cycle that the blocking and the asyncio producer share."""
 
     _driver: DriverT
     _core: ProducerCore
+    _topics: dict[str, ProducerTopic]
+    _future_type: type[RecordFuture]
 
     def __init__(self, config: Mapping[str, Any] | None = None, **settings: Any) -> None:
         self._settings = merge(config, settings)
@@ -58,6 +61,10 @@ class BaseProducer(ABC, Generic[DriverT]):
     def _open(self) -> None:
         """Creates the driver and the core."""
 
+    @abstractmethod
+    def _call(self, call: Callable[[], Any]) -> Any:
+        """Makes a call of the core, and handles or raises `WouldBlock`."""
+
     def _reopen_after_fork(self) -> None:
         """Gives a forked child its own connections and producer id. The inherited records belong to the parent."""
         driver = self._driver
@@ -65,6 +72,94 @@ class BaseProducer(ABC, Generic[DriverT]):
             with driver.lock:
                 if driver is self._driver and self._core.sender.error is None:
                     self._open()
+
+    def produce(
+        self,
+        topic: str,
+        value: Any = None,
+        key: Any = None,
+        partition: int | None = None,
+        headers: Headers | None = None,
+        timestamp: int | datetime | None = None,
+        on_delivery: OnDelivery | None = None,
+    ) -> RecordFuture:
+        """Queues one record for sending and returns without waiting for the acknowledgement.
+
+        The producer copies the arguments, so you can modify them after the call returns. `send` is an alias of this
+        method.
+
+        Args:
+            topic: The name of the topic.
+            value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
+                `value.serializer` accepts. For a typed topic, a dict from column name to value.
+            key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
+                the same partition. A typed topic takes the key from its key column instead.
+            partition: The partition to write to. By default the partitioner chooses it.
+            headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`. Typed topics have no
+                headers.
+            timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time. The default
+                is the current time.
+            on_delivery: A function that the producer calls as `on_delivery(error, metadata)` on its callback thread.
+                `error` is `None` on success. After an error, `metadata.offset` is -1.
+
+        Returns:
+            A future for the record's `RecordMetadata`. Delivery errors are raised by its `result` method.
+
+        Raises:
+            UnknownTopicOrPartition: The topic or the partition does not exist.
+            RecordTooLarge: The record exceeds the topic's `max.message.bytes`.
+            SerializationError: The key or the value cannot be converted to bytes.
+            SchemaMismatch: The value does not match the schema of a typed topic.
+            BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
+            BrokerNotAvailable: No broker could be reached within `max.block.ms`.
+            RequestTimeout: The topic's metadata did not arrive within `max.block.ms`.
+        """
+        # This method is not part of the core, because one more call for each record would cost a tenth of the
+        # throughput. The asyncio producer wraps it in a coroutine.
+        try:
+            state = self._topics[topic]
+        except (KeyError, TypeError):
+            state = None
+        if state is None or (
+            partition is not None and (type(partition) is not int or not 0 <= partition < state.partition_count)
+        ):
+            self._reopen_after_fork()
+            state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        if (
+            state.accepts_bytes
+            and type(value) is bytes
+            and (key is None or type(key) is bytes)
+            and partition is None
+            and headers is None
+            and timestamp is None
+            and on_delivery is None
+            and (size := len(value) + (RECORD_OVERHEAD if key is None else RECORD_OVERHEAD + len(key)))
+            <= state.max_record_size
+        ):
+            record: Record = (value, key, time_ns(), None)
+        else:
+            record, size = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
+
+        future_type = self._future_type
+        # `client.accumulator` explains why this loop needs no lock.
+        while (batch := state.open_batch) is not None and (fields := batch.fields) is not None:
+            room = batch.room - size
+            if room < 0:
+                with self._driver.lock:
+                    if self._core.accumulator.reserve(batch, size):
+                        continue
+                break
+            batch.room = room
+            fields.extend(record)
+            end = len(fields)
+            if fields[-2] is record[TIMESTAMP] and batch is state.open_batch:
+                return future_type(batch, end // FIELD_COUNT - 1)
+            with self._driver.lock:
+                row = batch.find(fields, record)
+            if row is not None:
+                return future_type(batch, row)
+        batch = TopicBatch(state, [*record], size, self._core.context)
+        return self._call(partial(self._core.append, batch, future_type(batch, 0)))
 
     def __len__(self) -> int:
         """Returns the number of records that have been neither acknowledged nor failed."""
@@ -148,60 +243,11 @@ class Producer(BaseProducer[BlockingDriver]):
             context = FutureContext(callbacks, driver.check_can_wait)
             core = ProducerCore(self._config, driver.metadata, driver.lock, context, identity=self._identity)
         driver.manage(self, core.close_abandoned)
-        driver.on_fork(core.topics.clear)  # The child's first record then would block, and `produce` reopens.
-        self._core, self._callbacks, self._driver = core, callbacks, driver
+        driver.on_fork(core.topics.clear)  # `produce` checks for a fork when it does not find its topic.
+        self._core, self._topics, self._future_type = core, core.topics, RecordFuture
+        self._callbacks, self._driver = callbacks, driver
 
-    def produce(
-        self,
-        topic: str,
-        value: Any = None,
-        key: Any = None,
-        partition: int | None = None,
-        headers: Headers | None = None,
-        timestamp: int | datetime | None = None,
-        on_delivery: OnDelivery | None = None,
-    ) -> RecordFuture:
-        """Queues one record for sending and returns without waiting for the acknowledgement.
-
-        The producer copies the arguments, so you can modify them after the call returns. `send` is an alias of this
-        method.
-
-        Args:
-            topic: The name of the topic.
-            value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
-                `value.serializer` accepts. For a typed topic, a dict from column name to value.
-            key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
-                the same partition. A typed topic takes the key from its key column instead.
-            partition: The partition to write to. By default the partitioner chooses it.
-            headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`. Typed topics have no
-                headers.
-            timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time. The default
-                is the current time.
-            on_delivery: A function that the producer calls as `on_delivery(error, metadata)` on its callback thread.
-                `error` is `None` on success. After an error, `metadata.offset` is -1.
-
-        Returns:
-            A future for the record's `RecordMetadata`. Delivery errors are raised by its `result` method.
-
-        Raises:
-            UnknownTopicOrPartition: The topic or the partition does not exist.
-            RecordTooLarge: The record exceeds the topic's `max.message.bytes`.
-            SerializationError: The key or the value cannot be converted to bytes.
-            SchemaMismatch: The value does not match the schema of a typed topic.
-            BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
-            BrokerNotAvailable: No broker could be reached within `max.block.ms`.
-            RequestTimeout: The topic's metadata did not arrive within `max.block.ms`.
-        """
-        try:
-            return self._core.produce(topic, value, key, partition, headers, timestamp, on_delivery)
-        except WouldBlock as blocked:
-            resume = blocked.resume
-        if self._driver.forked:
-            self._reopen_after_fork()
-            return self.produce(topic, value, key, partition, headers, timestamp, on_delivery)
-        return self._call(resume)  # type: ignore[no-any-return]
-
-    send = produce
+    send = BaseProducer.produce
 
     def produce_batch(
         self, topic: str, data: Any, key_column: str | None = None, partition: int | None = None
@@ -260,7 +306,7 @@ class Producer(BaseProducer[BlockingDriver]):
             try:
                 return call()
             except WouldBlock as blocked:
-                wait, call = blocked.wait, blocked.resume
+                wait = blocked.wait
             self._driver.run(wait(max(0.0, deadline - time.monotonic()) if bounded else None))
 
     def flush(self, timeout: float | None = None) -> int:

@@ -63,6 +63,7 @@ OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]
 # four fields: the value, the key, the timestamp in nanoseconds, and its `RecordOptions` or None.
 VALUE, KEY, TIMESTAMP, OPTIONS = range(4)
 FIELD_COUNT = 4
+Record = tuple[Any, Any, int, "RecordOptions | None"]
 NS_PER_MS = 1_000_000
 
 # The row number with which a waiter waits for all records of a topic batch.
@@ -114,6 +115,7 @@ class ProducerTopic:
     Attributes:
         partition_column: The column whose hash determines the partition, or None.
         partition_function: The producer's own partitioner, or None.
+        accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
         max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
         max_batch_size: The size at which a topic batch is full, in bytes.
         queues: The queue of each partition.
@@ -131,6 +133,8 @@ class ProducerTopic:
         self.row_validator = RowValidator(self.schema, info.name)
         self.partitioner = Partitioner(random.getrandbits(31) if random else 0)
         self.partition_function = config.partitioner if callable(config.partitioner) else None
+        converts = self.typed or self.partition_function or config.key_serializer or config.value_serializer
+        self.accepts_bytes = not converts
         self.queues: list[PartitionQueue] = []
         self.pending: deque[TopicBatch] = deque()
         self.open_batch: TopicBatch | None = None
@@ -268,14 +272,14 @@ class TopicBatch:
         self.waiters: dict[Callable[[], object], int] = {}
         self._locations: tuple[Int64Array, Int64Array] | None = None
 
-    def find(self, fields: list[Any], record: tuple[Any, ...], start: int) -> int | None:
-        """Returns the row of a record that was appended at index `start` or later, or None if it missed the sealing.
+    def find(self, fields: list[Any], record: Record) -> int | None:
+        """Returns the row of a record that was appended to `fields`, or None if the batch was sealed before that.
 
-        The timestamp or the options identify the record, because at least one of them is a new object.
+        The timestamp identifies the record, because each record has its own integer object.
         """
-        while fields[start + TIMESTAMP] is not record[TIMESTAMP] or fields[start + OPTIONS] is not record[OPTIONS]:
-            start += FIELD_COUNT
-        row = start // FIELD_COUNT
+        row = len(fields) // FIELD_COUNT - 1
+        while fields[row * FIELD_COUNT + TIMESTAMP] is not record[TIMESTAMP]:
+            row -= 1
         return row if self.fields is not None or row < self.count else None
 
     @property

@@ -527,8 +527,10 @@ class BlockingDriver(Driver):
 
         self._finished = threading.Lock()  # The I/O thread releases it at its end.
         self._finished.acquire()
+        self._thread_id: int | None = None
         self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
+        self._thread_id = self._thread.ident
         _drivers.add(self)
 
     # The caller's side
@@ -536,7 +538,7 @@ class BlockingDriver(Driver):
     @property
     def can_wait(self) -> bool:
         """False if the calling thread is inside the client, which happens in signal handlers and finalizers."""
-        inside = self.lock._is_owned() or threading.get_ident() == self._thread.ident  # type: ignore[attr-defined]
+        inside = self.lock._is_owned() or threading.get_ident() == self._thread_id  # type: ignore[attr-defined]
         return not inside and not sys.is_finalizing()
 
     def check_can_wait(self) -> None:

@@ -37,8 +37,10 @@ class FutureContext(NamedTuple):
     prepare_wait: Callable[[], object]
 
 
-def _wait(batch: TopicBatch, row: int, timeout: float | None, deadline: float) -> None:
-    """Blocks until a record, or `ALL_ROWS`, has an outcome. `timeout` is only used for the error message."""
+def _wait(batch: TopicBatch, row: int, timeout: float | None, started: float) -> None:
+    """Blocks until a record, or `ALL_ROWS`, has an outcome, but at most until `timeout` seconds after `started`."""
+    seconds = None if timeout is None else timeout_seconds(timeout)
+    deadline = math.inf if seconds is None else started + seconds
     done = threading.Lock()
     done.acquire()
     wake = done.release
@@ -55,11 +57,6 @@ def _wait(batch: TopicBatch, row: int, timeout: float | None, deadline: float) -
             done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S)
     finally:
         batch.waiters.pop(wake, None)
-
-
-def _deadline(timeout: float | None) -> float:
-    seconds = timeout_seconds(timeout)
-    return math.inf if seconds is None else time.monotonic() + seconds
 
 
 def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
@@ -154,7 +151,7 @@ class RecordFuture(_DeliveryFuture, frozen=True):
     def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
         batch = self._batch
         if batch.completed != batch.count:
-            _wait(batch, self._row, timeout, _deadline(timeout))
+            _wait(batch, self._row, timeout, time.monotonic())
         return batch.outcome(self._row)  # type: ignore[return-value]
 
     def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
@@ -200,9 +197,9 @@ class BatchFuture(_DeliveryFuture, frozen=True):
 
     def exception(self, timeout: float | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the first delivery error, or `None` on success."""
-        deadline = _deadline(timeout)
+        started = time.monotonic()
         while (incomplete := self._first_incomplete()) is not None:
-            _wait(*incomplete, timeout, deadline)
+            _wait(*incomplete, timeout, started)
         slices = self._slices()
         cause = next((piece.error for piece in slices if piece.error is not None), None)
         if cause is None:

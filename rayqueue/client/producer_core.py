@@ -20,15 +20,15 @@ import pyarrow as pa
 
 from rayqueue.client.accumulator import (
     ALL_ROWS,
-    FIELD_COUNT,
     NS_PER_MS,
     OnDelivery,
     ProducerTopic,
+    Record,
     RecordAccumulator,
     RecordOptions,
     TopicBatch,
 )
-from rayqueue.client.futures import FutureContext, RecordFuture
+from rayqueue.client.futures import FutureContext
 from rayqueue.client.idempotence import FixedIdentity
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import copy_error
@@ -71,10 +71,13 @@ class WouldBlock(Exception):
 
     Attributes:
         wait: Returns the operation that waits. It takes the timeout in seconds, and raises an error if that expires.
-        resume: Continues the call after the wait. It can raise `WouldBlock` again.
+        resume: Repeats only the blocked step, so that a record is not serialized twice. It is None if the call has done
+            nothing yet.
     """
 
-    def __init__(self, wait: Callable[[float | None], Operation[None]], resume: Callable[[], Any]) -> None:
+    def __init__(
+        self, wait: Callable[[float | None], Operation[None]], resume: Callable[[], Any] | None = None
+    ) -> None:
         self.wait = wait
         self.resume = resume
 
@@ -87,8 +90,10 @@ class ProducerCore:
         metadata: The client's metadata cache.
         lock: The reentrant lock that protects the client.
         context: The callback executor and the wait check for futures.
-        future_type: The class of the futures that `produce` returns.
         identity: A fixed identity, or None to request a producer id from the cluster.
+
+    Attributes:
+        topics: The topics that accept records, by name.
 
     Raises:
         ConfigError: A serializer setting is invalid.
@@ -100,7 +105,6 @@ class ProducerCore:
         metadata: ClusterMetadata,
         lock: AbstractContextManager[Any],
         context: FutureContext,
-        future_type: type[RecordFuture] = RecordFuture,
         identity: FixedIdentity | None = None,
     ) -> None:
         self.accumulator = RecordAccumulator(config, context.callbacks)
@@ -110,8 +114,7 @@ class ProducerCore:
         self._metadata = metadata
         self._scheduler = metadata.scheduler
         self._lock = lock
-        self._context = context
-        self._future_type = future_type
+        self.context = context
         self._serialize_key = make_serializer(config.key_serializer, "key")
         self._serialize_value = make_serializer(config.value_serializer, "value")
         self._topic_lookups: dict[str, Task[None]] = {}
@@ -120,32 +123,17 @@ class ProducerCore:
 
     # Records
 
-    def produce(
+    def prepare_record(
         self,
-        name: str,
+        topic: ProducerTopic,
         value: Any,
         key: Any,
         partition: int | None,
         headers: Headers | None,
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
-    ) -> RecordFuture:
-        """Accepts one record. The arguments and errors are those of `Producer.produce`.
-
-        Every Python call in this method costs about a tenth of the producer's throughput.
-
-        Raises:
-            WouldBlock: The producer needs metadata or memory.
-        """
-        try:
-            topic = self.topics[name]
-        except (KeyError, TypeError):
-            topic = None
-        if topic is None or (
-            partition is not None and (type(partition) is not int or not 0 <= partition < topic.partition_count)
-        ):
-            resume = partial(self.produce, name, value, key, partition, headers, timestamp, on_delivery)
-            topic, partition = self.find_topic(name, partition, resume)
+    ) -> tuple[Record, int]:
+        """Validates and serializes the arguments of `Producer.produce`, and returns the record and its size."""
         try:
             if topic.typed:
                 value, key, size = self._validate_row(topic, value, key, headers)
@@ -154,17 +142,14 @@ class ProducerCore:
                     value = self._serialize_value(value)
                 elif type(value) is not bytes:
                     value = to_bytes(value, "value")
-                size = RECORD_OVERHEAD if value is None else RECORD_OVERHEAD + len(value)
-                if key is not None:
-                    if self._serialize_key is not None:
-                        key = self._serialize_key(key)
-                    elif type(key) is not bytes:
-                        key = to_bytes(key, "key")
-                    size += len(key or b"")
+                if key is not None and self._serialize_key is not None:
+                    key = self._serialize_key(key)
+                elif key is not None:
+                    key = to_bytes(key, "key")
+                size = RECORD_OVERHEAD + len(value or b"") + len(key or b"")
                 if headers is not None:
                     headers = header_pairs(headers)
-                    for header, content in headers:
-                        size += len(header.encode()) + len(content or b"")
+                    size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
             if size > topic.max_record_size:
                 raise self._too_large(topic, size)
         except _REJECTIONS:
@@ -172,40 +157,19 @@ class ProducerCore:
             raise
         if topic.partition_function is not None and partition is None:
             partition = _call_partitioner(topic, key)
-        if headers is None and partition is None and on_delivery is None and timestamp is None:
-            record: tuple[Any, ...] = (value, key, time_ns(), None)
-        else:
-            if on_delivery is not None:
-                self._prepare_callback(on_delivery)
-            nanoseconds = time_ns() if timestamp is None else timestamp_ms(timestamp) * NS_PER_MS
-            record = (value, key, nanoseconds, RecordOptions(headers, partition, on_delivery))
-
-        future_type = self._future_type
-        # The accumulator's documentation explains why this loop needs no lock.
-        while (batch := topic.open_batch) is not None and (fields := batch.fields) is not None:
-            room = batch.room - size
-            if room < 0:
-                with self._lock:
-                    if self.accumulator.reserve(batch, size):
-                        continue
-                break
-            batch.room = room
-            start = len(fields)
-            fields += record
-            if len(fields) - start == FIELD_COUNT and topic.open_batch is batch:
-                return future_type(batch, start // FIELD_COUNT)
-            with self._lock:
-                row = batch.find(fields, record, start)
-            if row is not None:
-                return future_type(batch, row)
-        batch = TopicBatch(topic, [*record], size, self._context)
-        return self.append(batch, future_type(batch, 0))  # type: ignore[no-any-return]
+        if on_delivery is not None:
+            self._prepare_callback(on_delivery)
+        # The added microsecond avoids Python's shared objects for small integers. See `TopicBatch.find`.
+        nanoseconds = time_ns() if timestamp is None else timestamp_ms(timestamp) * NS_PER_MS + 1000
+        if headers is None and partition is None and on_delivery is None:
+            return (value, key, nanoseconds, None), size
+        return (value, key, nanoseconds, RecordOptions(headers, partition, on_delivery)), size
 
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):
             raise TypeError(f"on_delivery must be a function that takes (error, metadata), not {on_delivery!r}.")
-        if not self._context.callbacks.started and self.sender.error is None:
-            self._context.callbacks.start()
+        if not self.context.callbacks.started and self.sender.error is None:
+            self.context.callbacks.start()
 
     @staticmethod
     def _validate_row(topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], Any, int]:
@@ -308,27 +272,20 @@ class ProducerCore:
         memory = self._config.buffer_memory
         size = table.nbytes + RECORD_OVERHEAD
         if size <= memory:
-            return [TopicBatch(topic, table, size, self._context, destination)] if table.num_rows else []
+            return [TopicBatch(topic, table, size, self.context, destination)] if table.num_rows else []
         batches, start = [], 0
         for piece in split_by_size(table, memory // 4):
             end = start + piece.num_rows
             partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
             size = min(piece.nbytes + RECORD_OVERHEAD, memory)
-            batches.append(TopicBatch(topic, piece, size, self._context, partitions))
+            batches.append(TopicBatch(topic, piece, size, self.context, partitions))
             start = end
         return batches
 
     # Metadata
 
-    def find_topic(
-        self, name: str, partition: Any = None, resume: Callable[[], Any] | None = None
-    ) -> tuple[ProducerTopic, int | None]:
-        """Returns a topic and the validated partition number.
-
-        Args:
-            name: The topic's name.
-            partition: The partition that the caller chose, or None.
-            resume: The call that continues after a wait. The default is this method.
+    def find_topic(self, name: str, partition: Any = None) -> tuple[ProducerTopic, int | None]:
+        """Returns a topic, and the validated number of the partition that the caller chose, or None.
 
         Raises:
             WouldBlock: The topic or the partition is not in the cached metadata.
@@ -344,8 +301,7 @@ class ProducerCore:
         self.check_open()
         topic = self.topics.get(name)
         if topic is None or (partition or 0) >= topic.partition_count:
-            wait = partial(self._wait_for_metadata, name, partition or 0)
-            raise WouldBlock(wait, resume or partial(self.find_topic, name, partition))
+            raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
         return topic, partition
 
     async def _wait_for_metadata(self, name: str, partition: int, timeout: float | None) -> None:
@@ -395,9 +351,9 @@ class ProducerCore:
         return 0
 
     async def _wait_for_callbacks(self, deadline: float) -> None:
-        if self._context.callbacks.started:
+        if self.context.callbacks.started:
             done: Future[None] = Future()
-            self._context.callbacks.submit(partial(self._scheduler.call_soon, partial(done.set_result, None)))
+            self.context.callbacks.submit(partial(self._scheduler.call_soon, partial(done.set_result, None)))
             await self._wait_until(done, deadline)
 
     async def _wait_until(self, future: Future[None], deadline: float) -> bool:
@@ -450,7 +406,7 @@ class ProducerCore:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
         task = self._scheduler.start(self._scheduler.wait(Future(), None))
         task.add_done_callback(self._abort)
-        task.add_done_callback(self._context.callbacks.stop)
+        task.add_done_callback(self.context.callbacks.stop)
 
 
 def _call_partitioner(topic: ProducerTopic, key: Any) -> int:

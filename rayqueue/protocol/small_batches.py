@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple, TypeAlias
 
@@ -37,7 +38,6 @@ BYTES_MAX = 256 * 1024
 
 _NODES = 7  # key, value, headers, its struct, names, values; timestamp
 _BUFFERS = 17
-_OFFSETS = [struct.Struct(f"<{count + 1}i") for count in range(WRITE_RECORDS_MAX + 1)]
 _TIMES = [struct.Struct(f"<{count}q") for count in range(WRITE_RECORDS_MAX + 1)]
 _PAD = [bytes(-size % 8) for size in range(8)]
 
@@ -108,6 +108,7 @@ def write_message(
     return header + body, google_crc32c.extend(google_crc32c.value(body), header)
 
 
+@lru_cache(maxsize=256)
 def _write_nulls(count: int, at: int) -> _Column:
     """Encodes a column of nulls that starts at position `at`."""
     bits, length = (count + 7) // 8, 4 * count + 4
@@ -164,8 +165,9 @@ def _pack_offsets(values: Sequence[Sequence[object]]) -> tuple[int, bytes]:
     return length, packed + b"\0\0\0\0" if length & 7 else packed
 
 
+@lru_cache(maxsize=1024)
 def _offsets_struct(count: int) -> struct.Struct:
-    return _OFFSETS[count] if count <= WRITE_RECORDS_MAX else struct.Struct(f"<{count + 1}i")
+    return struct.Struct(f"<{count + 1}i")
 
 
 # Reading

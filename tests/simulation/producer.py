@@ -20,9 +20,9 @@ from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Connection, NetworkClient
 from rayqueue.client.producer_core import ProducerCore, WouldBlock
 from rayqueue.client.scheduler import Operation, Scheduler
-from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
 from rayqueue.net import framing
+from rayqueue.producer import BaseProducer
 from rayqueue.protocol.api import HANDSHAKE, HandshakeResponse, Identity, encode
 from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.controller import (
@@ -184,21 +184,26 @@ class Transport:
         self.connection.close(BrokerNotAvailable("disconnected"))
 
 
-class SimulatedProducer:
-    """A producer core with the parts of a driver. It also acts as the callback executor."""
+class SimulatedProducer(BaseProducer[Any]):
+    """A producer that also acts as its own driver and callback executor."""
 
     started = True
+    forked = False
 
     def __init__(self, cluster: Cluster, seed: int = 0, identity: FixedIdentity | None = None, **settings: Any) -> None:
         self.cluster = cluster
-        self.config = ProducerConfig.parse({"bootstrap_servers": f"{BROKER}:1", **settings})
         self.scheduler = Scheduler(lambda: cluster.now)
+        self.lock = threading.RLock()
         self.transports: list[Transport] = []
+        self._seed, self._identity = seed, identity
         self._callbacks: deque[Callable[[], object]] = deque()
-        metadata = ClusterMetadata(NetworkClient(self.config, self.scheduler, self._open_transport, seed=seed))
-        context = FutureContext(self, lambda: None)
-        self.core = ProducerCore(self.config, metadata, threading.RLock(), context, identity=identity)
-        self.call(lambda: self.core.find_topic(TOPIC))
+        super().__init__(bootstrap_servers=f"{BROKER}:1", **settings)
+        self._call(lambda: self.core.find_topic(TOPIC))
+
+    def _open(self) -> None:
+        metadata = ClusterMetadata(NetworkClient(self._config, self.scheduler, self._open_transport, seed=self._seed))
+        self.core = ProducerCore(self._config, metadata, self.lock, FutureContext(self, lambda: None), self._identity)
+        self._driver, self._core, self._topics, self._future_type = self, self.core, self.core.topics, RecordFuture
 
     def _open_transport(self, connection: Connection) -> Any:
         self.transports.append(Transport(self.cluster, connection))
@@ -244,33 +249,32 @@ class SimulatedProducer:
         assert task.done
         return task.result()
 
-    def call(self, call: Callable[[], Any]) -> Any:
+    def _call(self, call: Callable[[], Any]) -> Any:
         while True:
             try:
                 return call()
             except WouldBlock as blocked:
-                self.run(blocked.wait(self.config.max_block_ms / 1000))
-                call = blocked.resume
+                self.run(blocked.wait(self._config.max_block_ms / 1000))
 
     def produce(
         self, value: bytes = b"v", key: bytes | None = None, partition: int | None = None, on_delivery: Any = None
     ) -> RecordFuture:
-        return self.call(lambda: self.core.produce(TOPIC, value, key, partition, None, None, on_delivery))
+        return super().produce(TOPIC, value, key, partition, on_delivery=on_delivery)
 
     def produce_table(self, values: list[bytes], key: bytes | None = None, partition: int | None = None) -> BatchFuture:
-        topic, _ = self.call(lambda: self.core.find_topic(TOPIC, partition))
+        topic, _ = self._call(lambda: self.core.find_topic(TOPIC, partition))
         table = pa.table({"value": values, "key": pa.array([key] * len(values), pa.binary())})
         batches = self.core.prepare_table(topic, table, None, partition)
         for batch in batches:
             batch.partition()
-            self.call(lambda batch=batch: self.core.append(batch))
+            self._call(lambda batch=batch: self.core.append(batch))
         return BatchFuture(TOPIC, batches)
 
     def flush(self) -> None:
         """Waits for all outcomes, and checks that the producer then holds nothing."""
         assert self.run(self.core.flush(None)) == 0
         assert not self.core.accumulator.incomplete
-        assert self.core.accumulator.available_memory == self.config.buffer_memory
+        assert self.core.accumulator.available_memory == self._config.buffer_memory
 
     def random_event(self, random: Random) -> None:
         """Serves a request, lets time pass, or causes a fault."""
