@@ -576,6 +576,8 @@ class Consumer:
             return
         closed = self._closed = driver.bind().create_future()
         core.begin_close()
+        if self._reading_task is not None:  # That call may be converting a result that is not processed yet.
+            driver.submit(core.rewind_unprocessed())
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             if self._running_callbacks and not self._is_in_callback():  # The callback may still have to commit.

@@ -222,7 +222,12 @@ class Consumer:
             GroupMaxSizeReached: The group already has `group.max.size` members.
             Wakeup: `wakeup` was called.
         """
-        return self._read(self._core.fetcher.take_message, timeout)
+        previous = self._core.subscriptions.returned
+        try:
+            return self._read(self._core.fetcher.take_message, timeout)
+        except BaseException as error:
+            self._restore_late_result(previous, error)
+            raise
 
     def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available.
@@ -237,7 +242,12 @@ class Consumer:
             The records. The list is empty if the timeout expired.
         """
         count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
-        return self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
+        previous = self._core.subscriptions.returned
+        try:
+            return self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
+        except BaseException as error:
+            self._restore_late_result(previous, error)
+            raise
 
     def consume_arrow(
         self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
@@ -261,8 +271,13 @@ class Consumer:
         Raises:
             SchemaMismatch: The topic does not have one of the requested columns.
         """
-        table = self._read(self._core.table_taker(max_records, columns), timeout)
-        return self._core.empty_table(column_names(columns)) if table is None else table
+        previous = self._core.subscriptions.returned
+        try:
+            table = self._read(self._core.table_taker(max_records, columns), timeout)
+            return self._core.empty_table(column_names(columns)) if table is None else table
+        except BaseException as error:
+            self._restore_late_result(previous, error)
+            raise
 
     def __iter__(self) -> Iterator[Message]:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
@@ -303,11 +318,19 @@ class Consumer:
     def _iterate(
         self, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
     ) -> Iterator[T]:
-        self._core.check_open()
+        core = self._core
+        core.check_open()
         with self._stopping_at(stop_at):
-            while not self._core.closing:
-                if (result := self._read(take, None, stop_at is not None, convert)) is None:
-                    return
+            while True:
+                previous = core.subscriptions.returned
+                try:
+                    if (result := self._read(take, None, stop_at is not None, convert)) is None:
+                        return
+                except BaseException as error:
+                    if isinstance(error, ClientClosed) and core.closing:
+                        return
+                    self._restore_late_result(previous, error)
+                    raise
                 yield result
 
     @contextmanager
@@ -372,8 +395,8 @@ class Consumer:
                         key.data.read()
                     result = None if core.closing else take()
                     scheduler.busy = False
-                if self._deferred_close is not None:
-                    core.check_open()
+                if core.closing:
+                    core.check_open()  # The final commit leaves out this result, so it is not returned.
                 if result is not None:
                     return result if convert is None else convert(result)
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
@@ -396,6 +419,21 @@ class Consumer:
             if self._deferred_close is not None:
                 close, self._deferred_close = self._deferred_close, None
                 close()
+
+    def _restore_late_result(self, previous: object, error: BaseException) -> None:
+        """Moves the positions back if a signal handler has raised `error` while `_read` was returning its result.
+
+        Python 3.10 runs signal handlers at that point, where `_read` can no longer catch the exception.
+
+        Args:
+            previous: The value of `SubscriptionState.returned` before the call of `_read`.
+            error: The exception.
+        """
+        core = self._core
+        if core.subscriptions.returned is not previous and not isinstance(error, RayQueueError):
+            with self._driver.lock:
+                core.undelivered = core.subscriptions.returned
+                core.restore_undelivered()
 
     def _run_callbacks(self, nested: bool) -> None:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
@@ -652,6 +690,8 @@ class Consumer:
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             self._closing_thread = threading.get_ident()
+            if self._reading_thread is not None:  # That call may have taken records that it will never return.
+                driver.submit(core.rewind_unprocessed())
             while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)
             driver.run(core.revoke_all())

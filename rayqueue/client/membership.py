@@ -1,6 +1,7 @@
 """A consumer's membership in its group (KIP-848), and its connections to the group coordinator.
 
-This module does no I/O. Unless a docstring states otherwise, call its methods only on the scheduler.
+This module leaves all network I/O to the network client. Unless a docstring states otherwise, call its methods
+only on the scheduler.
 
 The member goes through these states:
 

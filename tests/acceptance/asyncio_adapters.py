@@ -17,11 +17,17 @@ from typing import Any
 
 from rayqueue import aio
 
+_starting = threading.Lock()
 _current_thread = threading.local()  # In a rebalance callback's thread, `calls` is the queue of the callback's task.
 
 
-@functools.cache
 def _event_loop() -> asyncio.AbstractEventLoop:
+    with _starting:
+        return _start_event_loop()
+
+
+@functools.cache
+def _start_event_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="event loop of the tests", daemon=True).start()
     return loop

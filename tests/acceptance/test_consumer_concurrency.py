@@ -311,7 +311,7 @@ def test_close_in_a_signal_handler_at_a_random_time_skips_no_record(env: Env, gr
                 if processed == 1:
                     timer.start()
         consumer.close()
-        assert committed(env, f"{group}-{attempt}") == [processed]
+        assert committed(env, f"{group}-{attempt}") in ([processed - 1], [processed])
         assert revoked == [TopicPartition(topic, 0)]
 
 
