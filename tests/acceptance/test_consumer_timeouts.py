@@ -142,6 +142,7 @@ def test_timeout_arguments_are_honored(cluster, clients):
     assert found == dict.fromkeys(READS, "returned nothing") | dict.fromkeys(LOOKUPS, "raised a retriable error")
 
 
+@pytest.mark.slow
 def test_request_timeout_limits_all_other_calls(cluster, clients):
     servers, fail = cluster
     settings = PATIENT | {"request_timeout_ms": 1_500}
