@@ -152,8 +152,8 @@ class BaseProducer(ABC, Generic[DriverT]):
             batch.room = room
             fields.extend(record)
             end = len(fields)
-            if fields[-2] is record[TIMESTAMP] and batch is state.open_batch:
-                return future_type(batch, end // FIELD_COUNT - 1)
+            if fields[-2] is record[TIMESTAMP] and state.open_batch is batch:
+                return future_type(batch, end // FIELD_COUNT - 1)  # type: ignore[arg-type]
             with self._driver.lock:
                 row = batch.find(fields, record)
             if row is not None:

@@ -1,7 +1,8 @@
 """The producer without I/O, which the blocking and the asyncio `Producer` share.
 
 The methods that accept records run on the caller's thread and never wait. If they need metadata or memory, they raise
-`WouldBlock`, and the public class waits in its own way.
+`WouldBlock`, and the public class waits in its own way. `rayqueue.producer.BaseProducer.produce` calls them for each
+record.
 """
 
 from __future__ import annotations

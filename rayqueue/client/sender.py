@@ -247,13 +247,9 @@ class Sender:
 
     def _run_at(self, deadline: float) -> None:
         previous = self._timer
-        self._timer = self._scheduler.call_later(deadline - self._scheduler.now(), self._on_timer)
+        self._timer = self._scheduler.call_later(deadline - self._scheduler.now(), self.run)
         if previous is not None:
             previous.cancel()
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self.run()
 
     def run(self) -> None:
         """Expires old records, connects to leaders, sends what is ready, and sets the timer for the next run."""
@@ -261,6 +257,8 @@ class Sender:
         if self._scheduler.stopped:
             return
         accumulator, now = self._accumulator, self._scheduler.now()
+        if self._timer is not None and self._timer.deadline <= now:
+            self._timer = None
         self._expire(now)
         self._send_ready(now)
         deadline = math.inf
@@ -581,7 +579,6 @@ class Sender:
             for queue in topic.queues:
                 queue.connection = None
         self._accumulator.recover(list(self.topics.values()))
-        self._timer = None
         self._run_requested = False
         self.request_run()
 

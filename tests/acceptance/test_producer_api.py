@@ -19,6 +19,8 @@ from rayqueue import Producer, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, Env, numbers
 
+pytestmark = pytest.mark.blocking_only
+
 # Records with this setting are sent only by a flush.
 LINGER = {"linger_ms": 100_000}
 # Calls that ignore their own timeout exceed the time limit of the test with these settings.
