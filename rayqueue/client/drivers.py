@@ -692,8 +692,10 @@ class BlockingDriver(Driver):
             if self._foreground_lock.acquire(blocking=False):
                 self._close_foreground()
                 self._foreground_lock.release()
-            self._finished.release()
-            _deferred_logs.emit()
+            try:
+                _deferred_logs.emit()  # This comes first, because the process may exit as soon as `join` returns.
+            finally:
+                self._finished.release()
 
     def _wake(self) -> None:
         if self._sleeping:
