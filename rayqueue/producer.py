@@ -327,7 +327,13 @@ class Producer(BaseProducer[BlockingDriver]):
         return self._finish(self._core.flush, timeout_seconds(timeout))
 
     def poll(self, timeout: float = 0) -> int:
-        """Returns 0 immediately. It exists for compatibility with confluent-kafka, where it runs the callbacks."""
+        """Returns 0. It exists for compatibility with confluent-kafka, where it runs the callbacks.
+
+        With a timeout, the call sleeps for a millisecond if records are in flight. A loop that polls until they have
+        been delivered would otherwise never let the I/O thread run under gevent or eventlet.
+        """
+        if timeout and len(self):
+            time.sleep(0.001)
         return 0
 
     def close(self, timeout: float | None = None) -> int:

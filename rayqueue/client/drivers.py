@@ -29,6 +29,7 @@ import ssl
 import sys
 import threading
 import time
+import traceback
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
@@ -436,7 +437,7 @@ class Driver(ABC):
         self.scheduler.cancel_all()
         if self._finalizer is not None:
             self._finalizer.detach()
-        _drivers.discard(self)
+        _drivers.pop(self, None)
 
     def after_fork(self) -> None:
         """Closes the inherited sockets in a child, where they would keep the connections of the parent open."""
@@ -531,7 +532,7 @@ class BlockingDriver(Driver):
         self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
         self._thread_id = self._thread.ident
-        _drivers.add(self)
+        _drivers[self] = None
 
     # The caller's side
 
@@ -657,11 +658,11 @@ class BlockingDriver(Driver):
 
     def _run_loop(self) -> None:
         scheduler = self.scheduler
-        records = _deferred_logs.records = []
+        logs = _deferred_logs[threading.get_ident()] = _DeferredLogs()
         try:
             while not scheduler.stopped and not self.forked:
                 self._sleeping = True  # This comes first, so that work which the next line misses wakes the selector.
-                ready = self._selector.select(0 if records else scheduler.delay())
+                ready = self._selector.select(scheduler.delay())
                 self._sleeping = False
                 if self.forked:
                     return  # Green threads survive a fork.
@@ -673,8 +674,8 @@ class BlockingDriver(Driver):
                         events.append((key.data, mask))
                 with self.lock:
                     self._process(events)
-                if records:
-                    _deferred_logs.emit()
+                if logs.records:
+                    logs.start_emitting()
         finally:
             if not self.forked:
                 self._finish()
@@ -692,20 +693,16 @@ class BlockingDriver(Driver):
             if self._foreground_lock.acquire(blocking=False):
                 self._close_foreground()
                 self._foreground_lock.release()
-            try:
-                _deferred_logs.emit()  # This comes first, because the process may exit as soon as `join` returns.
-            finally:
-                self._finished.release()
+            # The logs come first, because the process may exit as soon as `join` returns.
+            _deferred_logs.pop(threading.get_ident()).finish()
+            self._finished.release()
 
     def _wake(self) -> None:
         if self._sleeping:
             self._waker.wake()
 
     def _start_blocking(self, work: Callable[[], None]) -> None:
-        try:
-            threading.Thread(target=work, name="rayqueue-lookup", daemon=True).start()
-        except RuntimeError:  # Python 3.12 starts no threads while the process exits.
-            work()
+        _start_thread(work, "rayqueue-lookup")
 
     def watch(self, transport: SocketTransport, events: int) -> None:
         current = self._watched.get(transport, 0)
@@ -749,7 +746,7 @@ class AsyncioDriver(Driver):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._watched: dict[SocketTransport, int] = {}
-        _drivers.add(self)
+        _drivers[self] = None
 
     def bind(self) -> asyncio.AbstractEventLoop:
         """Attaches the driver to the running loop, and returns the loop.
@@ -898,43 +895,75 @@ def resolve(future: asyncio.Future[None], error: BaseException | None = None) ->
         future.set_exception(error)
 
 
-class _DeferredLogs(threading.local):
-    """Holds back the log records of an I/O thread until it has released the client's lock.
+class _DeferredLogs:
+    """Passes the log records of an I/O thread to their handlers on another, short-lived thread.
 
-    A log handler may produce to a topic. It takes the handler's lock and then the client's lock, so logging under the
-    client's lock could deadlock.
+    A log handler may produce to a topic, and may wait for the I/O thread while it holds its own lock. The I/O thread
+    must therefore never call a handler.
+
+    Attributes:
+        records: The records that have not been passed on, in order.
     """
 
-    records: list[logging.LogRecord] | None = None
+    def __init__(self) -> None:
+        self.records: deque[logging.LogRecord] = deque()
+        self._emitting = threading.Lock()
 
-    def filter(self, record: logging.LogRecord) -> bool:
-        if self.records is None:
-            return True
-        self.records.append(record)
-        return False
+    def start_emitting(self) -> None:
+        """Starts a thread that emits the records, unless one is running."""
+        if self._emitting.acquire(blocking=False):
+            _start_thread(self._emit, "rayqueue-logs")
 
-    def emit(self) -> None:
-        records, self.records = self.records, None
-        while records:
-            record = records.pop(0)
-            logging.getLogger(record.name).handle(record)
-        self.records = records
+    def finish(self) -> None:
+        """Emits the remaining records on the calling thread, after the client has stopped."""
+        self._emitting.acquire()
+        self._emit()
+
+    def _emit(self) -> None:
+        while True:
+            try:
+                while self.records:
+                    record = self.records.popleft()
+                    logging.getLogger(record.name).handle(record)
+            except BaseException:  # The handler has failed, so logging the exception would probably fail too.
+                traceback.print_exc()
+            self._emitting.release()
+            if not self.records or not self._emitting.acquire(blocking=False):
+                return
 
 
-_deferred_logs = _DeferredLogs()
+def _start_thread(work: Callable[[], None], name: str) -> None:
+    try:
+        threading.Thread(target=work, name=name, daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no threads while the process exits.
+        work()
+
+
+# The logs of each I/O thread by its id. A `threading.local` from before gevent's patching would be shared by greenlets.
+_deferred_logs: dict[int, _DeferredLogs] = {}
+
+
+def _defer_on_io_thread(record: logging.LogRecord) -> bool:
+    logs = _deferred_logs.get(threading.get_ident())
+    if logs is not None:
+        logs.records.append(record)
+    return logs is None
+
+
 for _name in ("rayqueue.client", "rayqueue.producer", "rayqueue.consumer"):
-    logging.getLogger(_name).addFilter(_deferred_logs)
+    logging.getLogger(_name).addFilter(_defer_on_io_thread)
 
 
 # The process life cycle
 
-_drivers: weakref.WeakSet[Driver] = weakref.WeakSet()
+# Unlike a `WeakSet`, this dict can be copied while other threads change it.
+_drivers: weakref.WeakKeyDictionary[Driver, None] = weakref.WeakKeyDictionary()
 _child_exit_registered_in = 0
 
 
 def _close_all() -> None:
     """Closes the clients that are still open when the process exits."""
-    drivers = list(_drivers)
+    drivers = [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
     for driver in drivers:
         driver.abandon()
     for driver in drivers:
@@ -953,7 +982,11 @@ def _after_fork() -> None:
     for driver in list(_drivers):
         driver.after_fork()
     _drivers.clear()
+    _deferred_logs.clear()
 
 
 atexit.register(_close_all)
 os.register_at_fork(after_in_child=_after_fork)
+# A child of the fork server creates clients while it imports the main module and unpickles its arguments. It then
+# clears the finalizers of `multiprocessing`, and runs this hook.
+multiprocessing.util.register_after_fork(_drivers, lambda _: _close_at_child_exit())

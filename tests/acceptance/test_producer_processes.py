@@ -243,3 +243,57 @@ with producer(linger_ms=100_000) as shared:
 assert "pandas" not in sys.modules
 """
     run_script(env, env.topic(3), script)
+
+
+POLLING_LOOP = """
+with producer() as shared:
+    shared.produce(topic, b"0")
+    while len(shared):
+        shared.poll(0.1)
+"""
+
+
+def test_polling_loop_lets_the_producer_deliver_under_gevent(env: Env):
+    topic = env.topic()
+    run_script(env, topic, POLLING_LOOP, before="from gevent import monkey; monkey.patch_all()\n")
+    assert env.read_numbers(topic) == [0]
+
+
+FORK_SERVER = """
+code = f"import sys; sys.kept = shared; shared.produce({topic!r}, b'0')"
+arguments = (code, {"shared": producer(linger_ms=100_000)})
+child = multiprocessing.get_context("forkserver").Process(target=exec, args=arguments)
+child.start()
+child.join()
+"""
+
+
+def test_producer_that_is_passed_to_a_child_of_the_fork_server_delivers_at_exit(env: Env):
+    topic = env.topic()
+    run_script(env, topic, FORK_SERVER)
+    assert env.read_numbers(topic) == [0]
+
+
+LOG_HANDLER = """
+import logging
+
+class Handler(logging.Handler):
+    def emit(self, record):
+        if record.name == "root":
+            try:
+                shared.produce(topic, record.getMessage())
+            except rayqueue.errors.BrokerNotAvailable:
+                print("unavailable")
+        else:
+            print("warned")
+
+servers = "127.0.0.1:1"
+with producer(max_block_ms=5000) as shared:  # The producer logs a warning about its retries after three seconds.
+    logging.getLogger().addHandler(Handler())
+    logging.warning("message")
+"""
+
+
+@pytest.mark.slow
+def test_log_handler_can_wait_for_a_producer_that_logs(env: Env):
+    assert run_script(env, "logs", LOG_HANDLER).stdout.split() == ["unavailable", "warned"]
