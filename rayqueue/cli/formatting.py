@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.cli.options import unescape
-from rayqueue.client.completed_fetch import CONVERSION_ERRORS
+from rayqueue.client.tables import CONVERSION_ERRORS
 from rayqueue.protocol.schemas import RESERVED_COLUMNS, leaf_types
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from itertools import repeat
 from operator import itemgetter
@@ -17,7 +18,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.tables import PartitionRows, TopicLayout
+from rayqueue.client.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
 from rayqueue.message import LazyMessage, Message
 from rayqueue.net.framing import Buffer
@@ -32,9 +33,6 @@ from rayqueue.protocol.batch_header import (
 from rayqueue.protocol.batches import OFFSET_COLUMN, decode, message_size, offsets_of, read_records, unpack_entries
 from rayqueue.protocol.small_batches import Records
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
-
-# The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
-CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError)
 
 # The positions of fields in an index entry, as `ENTRY_FIELDS` unpacks it.
 _BASE_OFFSET, _LAST_OFFSET, _POSITION, _LEADER_EPOCH, _ATTRIBUTES = 0, 1, 2, 10, 13
@@ -183,6 +181,10 @@ class CompletedFetch:
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
             data = self._data.slice(min(self._fields[start][_POSITION] - origin, self._data.size))
+            if self.is_mapped and decoded.deserializers is not None:
+                # An idle application still holds its last message, which must not keep a deleted segment on the disk.
+                size = self._fields[stop][_POSITION] - self._fields[start][_POSITION] if stop < len(entries) else None
+                data = _copy(memoryview(data)[:size])
             return decode(data, entries[start:stop], decoded.layout.log_schema, columns, self._check_crcs)
 
         try:
@@ -201,6 +203,12 @@ class CompletedFetch:
         else:
             decoded.offsets = range(decoded.base_offset, decoded.next_offset)
             decoded.batches = batches
+
+
+def _copy(data: memoryview) -> pa.Buffer:
+    copy = pa.allocate_buffer(len(data))
+    memoryview(copy).cast("B")[:] = data.cast("B")
+    return copy
 
 
 def _concatenate(parts: list[Records]) -> Records:
@@ -291,10 +299,10 @@ class DecodedBatches:
         if not self.layout.typed:
             return self._deserialized(self.raw_values, "value")
         table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
-        try:
-            return table.to_pylist()
-        except CONVERSION_ERRORS:
-            return _LazyColumn(partial(_convert_row, table), self._name, self.offsets)
+        if not self.layout.has_nanosecond_times:
+            with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
+                return table.to_pylist()
+        return _LazyColumn(partial(_convert_row, table), self._name, self.offsets)
 
     @property
     def _name(self) -> str:
@@ -343,9 +351,21 @@ def _convert_row(table: pa.Table, row: int) -> dict[str, Any]:
     values = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         try:
+            _check_nanoseconds(column[row])
             values[name] = column[row].as_py()
         except CONVERSION_ERRORS as error:
             raise SerializationError(
                 f"Column {name!r} ({column.type}) has no Python value ({error}). Use consume_arrow() to read it."
             ) from error
     return values
+
+
+def _check_nanoseconds(value: pa.Scalar) -> None:
+    """Rejects a time of day with nanoseconds at any level of nesting, because Arrow would drop them silently."""
+    if not value.is_valid:
+        return
+    if isinstance(value, pa.Time64Scalar) and value.type.unit == "ns" and value.value % 1000:
+        raise ValueError("datetime.time cannot represent nanoseconds")
+    if isinstance(value, (pa.StructScalar, pa.ListScalar)):
+        for item in value.values() if isinstance(value, pa.StructScalar) else value.values:
+            _check_nanoseconds(item)

@@ -156,7 +156,7 @@ class ConsumerCore:
         self._rebalances: list[Rebalance] = []
         self._missing_topics: set[str] = set()
 
-        self._ends: dict[PartitionKey, int] | None = None
+        self._ends: dict[GroupPartition, int] | None = None
         self._ends_token: object = None
         self._auto_commit_started = False
         self._commit_warned_at = -math.inf
@@ -336,7 +336,7 @@ class ConsumerCore:
     def _add(self, topic: TopicInfo, partition: int, start: int | str) -> TopicPartitionState:
         state = self.subscriptions.add(topic, partition)
         if self._ends is not None:
-            state.end = self._ends.get(state.key, 0)
+            state.end = self._ends.get(state.group_partition, 0)
         self.fetcher.seek(state, start)
         return state
 
@@ -562,7 +562,8 @@ class ConsumerCore:
     async def set_ends(self, stop_at: Literal["latest"] | dict[PartitionKey, int], token: object) -> None:
         """Stops each partition at its current end or at the given offset, until `clear_ends` receives the same token.
 
-        Partitions that the group assigns later also stop at the offsets that are their ends now.
+        Partitions that the group assigns later also stop at the offsets that are their ends now. A topic that is
+        deleted and created again contributes no further records, because it may never reach the old offsets.
         """
         subscription = self.subscriptions.subscription
         if self.is_member and subscription is not None:
@@ -575,9 +576,13 @@ class ConsumerCore:
             raise ConfigError(f"stop_at has no offset for the assigned partition {missing[0][0]}-{missing[0][1]}.")
         else:
             ends = dict(stop_at)
-        self._ends, self._ends_token = ends, token
+        topics = self.metadata.topics
+        self._ends = {
+            GroupPartition(topics[name].topic_id, number): end for (name, number), end in ends.items() if name in topics
+        }
+        self._ends_token = token
         for state in self.subscriptions.assignment.values():
-            self.fetcher.set_end(state, ends.get(state.key, 0))
+            self.fetcher.set_end(state, self._ends.get(state.group_partition, 0))
 
     async def clear_ends(self, token: object) -> None:
         """Undoes `set_ends`, unless another iteration has called it since."""

@@ -454,7 +454,8 @@ class Fetcher:
             if state.position is not None and state.current is not None:
                 if state.position >= state.current.next_offset:
                     state.current = None
-                elif state.current.is_mapped and (state.paused or state.position < state.log_start):
+                elif state.current.is_mapped and (state.session is None or state.position < state.log_start):
+                    # Without a subscription, the consumer would not learn that the segment has been deleted.
                     self._discard(state)
                     self._mark_changed(state)
             if state.mapped_log is not None and state.current is None:

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import SchemaMismatch
+from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.protocol.batches import Offsets
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema, leaf_types
 
 _LEADING_FIELDS = (
     pa.field("topic", pa.string(), nullable=False),
@@ -28,6 +28,9 @@ _UNTYPED_COLUMNS = ("key", "headers", "value")
 # The columns that are not stored in the log.
 COMPUTED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp_type"})
 DEFAULT_TABLE_SCHEMA = pa.schema([*_LEADING_FIELDS, *(DEFAULT_SCHEMA.field(name) for name in _UNTYPED_COLUMNS)])
+
+# The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
+CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError)
 
 _MIN_CACHED_ROWS = 1024
 
@@ -52,6 +55,7 @@ class TopicLayout:
         key_column: The key column of a typed topic, or "".
         log_schema: The schema of the batches in the log.
         has_default_schema: Whether that is the schema of untyped topics.
+        has_nanosecond_times: Whether a column contains the type `time64[ns]`, which Python cannot always represent.
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
         table_schema: The schema of a table with all columns.
         schema_key: A value that is equal for topics whose tables can be concatenated.
@@ -64,6 +68,7 @@ class TopicLayout:
         self.key_column = info.key_column
         self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
         self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
+        self.has_nanosecond_times = any(pa.time64("ns") in leaf_types(field.type) for field in self.log_schema)
         typed_columns = [name for name in self.log_schema.names if name != "timestamp"]
         self.value_columns = typed_columns if self.typed else list(_UNTYPED_COLUMNS)
         self.table_schema = pa.schema([*_LEADING_FIELDS, *(self.log_schema.field(name) for name in self.value_columns)])
@@ -197,10 +202,18 @@ def to_dataframe(table: pa.Table) -> Any:
     Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
     it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
     nullable dtypes, and the affected nested columns hold Python objects.
+
+    Raises:
+        SerializationError: pandas cannot represent a value.
     """
     import pandas as pd  # The import takes a second, and many consumers do not need it.
 
-    frame = table.to_pandas()
+    try:
+        frame = table.to_pandas()
+    except CONVERSION_ERRORS as error:
+        raise SerializationError(
+            f"Cannot convert the records to a DataFrame ({error}). Use consume_arrow() to read them."
+        ) from error
     for index, column in enumerate(table.columns):
         if column.null_count and column.type in _nullable_dtypes():
             frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import date
+from datetime import date, time
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pytest
 
+from rayqueue import errors
 from tests.acceptance.support import Env
 
 NOT_A_FLOAT = 2**53 + 1
@@ -60,3 +62,17 @@ def test_index_that_is_not_a_column_of_the_topic_is_ignored(env: Env):
     for index in (pd.RangeIndex(5, 7), pd.Index([1, 2], name="other"), pd.MultiIndex.from_tuples([(1, 2), (3, 4)])):
         env.write_table(topic, pd.DataFrame({"value": ["a", "b"]}, index=index))
     assert read_frame(env, topic, ["value"])["value"].tolist() == [b"a", b"b"] * 3
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_time_of_day_with_nanoseconds_is_not_rounded(env: Env, nested):
+    times = pa.array([1000, 1001], pa.time64("ns"))
+    table = pa.table({"at": pa.MapArray.from_arrays([0, 1, 2], ["a", "a"], times) if nested else times})
+    topic = env.topic(schema=table.schema)
+    env.write_table(topic, table)
+    exact, inexact = env.read(topic)
+    assert exact.value == {"at": [("a", time(microsecond=1))] if nested else time(microsecond=1)}
+    with pytest.raises(errors.SerializationError):
+        _ = inexact.value
+    with pytest.raises(errors.SerializationError):
+        read_frame(env, topic, ["at"])

@@ -7,6 +7,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 from rayqueue import TopicPartition, errors
@@ -150,6 +151,22 @@ def test_patterns_match_internal_topics_only_on_request(single: Env, group, patt
     assert env.consumer("__consumer_offsets").assignment()
 
 
+def test_bounded_loop_ends_although_its_topic_is_replaced_by_a_shorter_one(env: Env, group):
+    topic = env.topic()
+    env.fill(topic, 10)
+    consumer = env.consumer(stop_at="latest", group_id=group)
+    lost = []
+
+    def replace_once(*_: object) -> None:
+        if not lost:
+            recreate(env, topic)
+            env.fill(topic, 3)
+
+    consumer.subscribe(topic, on_assign=replace_once, on_lost=lambda *_: lost.append(topic))
+    assert list(consumer) == []
+    assert lost == [topic]
+
+
 # Retention
 
 
@@ -180,3 +197,20 @@ def test_consumer_unmaps_deleted_segments(start_cluster, state):
         return not mappings()
 
     wait_until(is_unmapped, TIMEOUT, "the consumer to unmap the deleted segments")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
+def test_idle_consumer_and_its_last_message_do_not_keep_a_deleted_topic_mapped(env: Env):
+    topic = env.topic(prefix="mapped")
+    env.write_table(topic, pa.table({"value": [b"v" * 100_000] * 10}))
+    consumer = env.consumer(topic, mapped_reads=True)
+    (message,) = take(consumer, 1)
+
+    def is_mapped() -> bool:
+        gc.collect()
+        return topic in Path("/proc/self/maps").read_text()
+
+    assert is_mapped()
+    env.admin.delete_topic(topic)
+    wait_until(lambda: not is_mapped(), TIMEOUT, "the consumer to unmap the deleted segment")
+    assert (message.value, message.headers) == (b"v" * 100_000, [])
