@@ -237,7 +237,7 @@ class ConsumerCore:
         partitions = subscription.partitions(self.metadata.topics)
         added = [self._add(topic, key[1], self.config.auto_offset_reset) for key, topic in partitions.items()]
         self._queue_rebalance("on_assign", added)
-        await self._resolve_latest(added)
+        await self._resolve_resets(added)
 
     async def start_deferred_subscription(self, timeout: float | None) -> bool:
         """Starts `deferred_subscription`, and returns whether that has completed within `timeout` seconds."""
@@ -284,9 +284,9 @@ class ConsumerCore:
             if (state := assignment.get((partition.topic, partition.partition))) is None:
                 self._add(wanted[partition], partition.partition, default if start is None else start)
             elif start is not None:
-                self.fetcher.seek(state, start)
+                self._move(state, start)
         self._fetch_start_offsets(assignment.values())
-        await self._resolve_latest(assignment.values())
+        await self._resolve_resets(assignment.values())
         await self._flush_commits()
 
     async def unassign(self, partitions: list[TopicPartition]) -> None:
@@ -608,9 +608,17 @@ class ConsumerCore:
         """Moves the given partitions, or all of them, to an offset, "earliest" or "latest"."""
         states = self.subscriptions.select(partitions)
         for state in states:
-            self.fetcher.seek(state, start)
-            state.committed_on_revoke = False
-        await self._resolve_latest(states)
+            self._move(state, start)
+        await self._resolve_resets(states)
+
+    def _move(self, state: TopicPartitionState, start: int | str) -> None:
+        """Seeks at the user's request. The stored offset must not cover records that will be read again."""
+        self.fetcher.seek(state, start)
+        state.committed_on_revoke = False
+        if start == "earliest":
+            state.stored = None
+        elif isinstance(start, int) and state.stored is not None and state.stored.offset > start:
+            state.stored = state.offset_to_commit(start)
 
     async def set_paused(self, partitions: list[TopicPartition] | None, paused: bool) -> None:
         """Pauses or resumes the given partitions, or all of them."""
@@ -627,16 +635,25 @@ class ConsumerCore:
         """Returns the paused partitions. Any thread may call this method."""
         return [TopicPartition(*key) for key, state in sorted(self.subscriptions.assignment.items()) if state.paused]
 
-    async def _resolve_latest(self, states: Iterable[TopicPartitionState]) -> None:
+    async def _resolve_resets(self, states: Iterable[TopicPartitionState]) -> None:
         """Waits for the positions that depend on the end of the log, so that they are the ends as of this call.
 
-        If the cluster is unavailable, the lookup continues in the background.
+        With a group, it also waits briefly for the start of the log, because a commit leaves out a partition that has
+        no position. If the cluster is unavailable, the lookups continue in the background.
         """
+        states = list(states)
         may_be_latest = ("latest", COMMITTED) if self.config.auto_offset_reset == "latest" else ("latest",)
-        if waiting := [state for state in states if state.reset in may_be_latest]:
+        await self._wait_for_resets(states, may_be_latest, self.metadata.network.request_timeout)
+        if self.membership is not None:
+            await self._wait_for_resets(states, ("earliest",), SLOW_RESPONSE_S)
+
+    async def _wait_for_resets(
+        self, states: list[TopicPartitionState], resets: tuple[str, ...], timeout: float
+    ) -> None:
+        if waiting := [state for state in states if state.reset in resets]:
             task = self.scheduler.spawn(self._wait_for_positions(waiting))
             try:
-                await self.scheduler.wait(task, self.metadata.network.request_timeout)
+                await self.scheduler.wait(task, timeout)
             finally:
                 task.cancel()
 

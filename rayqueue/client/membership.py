@@ -245,9 +245,7 @@ class GroupMembership:
         self._fencings = 0  # The consecutive times that the member was fenced without receiving an assignment.
 
         self._timer: Timer | None = None  # Ends the session while stable, and ends the attempt to leave while leaving.
-        self._may_be_registered = (
-            False  # Whether the coordinator may know the member, so that it must be told to leave.
-        )
+        self._may_be_registered = False  # Whether leaving requires a request to the coordinator.
         self._left: Future[None] = Future()
         self._poll_interval_exceeded = False  # Whether the member stays out of the group until the next poll.
 

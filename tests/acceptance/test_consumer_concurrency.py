@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue import Consumer, TopicPartition, errors
+from rayqueue import OFFSET_BEGINNING, Consumer, TopicPartition, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.members import Member, poll_until, wait_for_balance
 from tests.acceptance.support import TIMEOUT, Env, numbers, take
@@ -165,6 +165,22 @@ def test_only_stored_offsets_are_committed_automatically(env: Env, topic, group)
     consumer.store_offsets(offsets=[TopicPartition(topic, 0, 6)])
     consumer.close()
     assert committed(env, group) == [6]
+
+
+def test_seeking_back_lowers_the_stored_offset(env: Env, topic, group):
+    with env.consumer(topic, group_id=group, enable_auto_offset_store=False) as consumer:
+        consumer.store_offsets(take(consumer, 10)[-1])
+        consumer.seek((topic, 0), 2)
+    assert committed(env, group) == [2]
+
+
+def test_commit_includes_a_preceding_seek_to_the_beginning(env: Env, topic, group):
+    consumer = env.consumer(group_id=group)
+    consumer.assign(TopicPartition(topic, 0, OFFSET_BEGINNING))
+    assert [partition.offset for partition in consumer.commit()] == [0]
+    take(consumer, 10)
+    consumer.seek_to_beginning()
+    assert [partition.offset for partition in consumer.commit()] == [0]
 
 
 def test_store_offsets_requires_its_setting_and_an_assigned_partition(env: Env, topic, group):
