@@ -666,6 +666,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         # For each topic with calls that must wait, the futures that give those calls their turn.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._calls_until_yield = _CALLS_PER_YIELD
+        self._arrow_is_loaded = False
         self._core, self._topics, self._future_type = core, core.topics, AsyncRecordFuture
         self._driver = driver
 
@@ -776,6 +777,10 @@ class Producer(BaseProducer[AsyncioDriver]):
             except WouldBlock as blocked:
                 wait, call = blocked.wait, blocked.resume or call
             await self._driver.run(wait(None if deadline is None else max(0.0, deadline - time.monotonic())))
+            if not self._arrow_is_loaded and any(topic.typed for topic in self._topics.values()):
+                # Arrow imports pandas when it first converts Python values, which would block the loop.
+                await asyncio.to_thread(pa.array, [])
+                self._arrow_is_loaded = True
 
     async def flush(self, timeout: float | None = None) -> int:
         """Waits for all accepted records, and returns how many are still in flight. See `rayqueue.Producer.flush`."""

@@ -130,7 +130,11 @@ class SocketTransport:
         code = errno.EADDRNOTAVAIL
         for family, kind, protocol, _, address in addresses:
             self._close_socket()
-            self.sock = sock = socket.socket(family, kind, protocol)
+            try:
+                self.sock = sock = socket.socket(family, kind, protocol)
+            except OSError as error:  # For example, the name has an IPv6 address, and the kernel lacks IPv6.
+                code = error.errno or code
+                continue
             sock.setblocking(False)
             code = sock.connect_ex(address)
             if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):

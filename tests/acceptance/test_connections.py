@@ -93,3 +93,15 @@ def test_idle_connections_disturb_no_client(env: Env):
     finally:
         for connection in idle:
             connection.close()
+
+
+def test_address_of_an_unsupported_family_is_skipped(env: Env, monkeypatch):
+    resolve = socket.getaddrinfo
+
+    def resolve_with_unsupported_family(*arguments, **options):
+        return [(255, socket.SOCK_STREAM, 0, "", ("::1", 1)), *resolve(*arguments, **options)]
+
+    topic = env.topic()
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_with_unsupported_family)
+    with AdminClient(env.servers) as admin:
+        assert topic in admin.list_topics()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pyarrow as pa
 import pytest
 
 from tests.acceptance.support import Env
@@ -297,3 +298,25 @@ with producer(max_block_ms=5000) as shared:  # The producer logs a warning about
 @pytest.mark.slow
 def test_log_handler_can_wait_for_a_producer_that_logs(env: Env):
     assert run_script(env, "logs", LOG_HANDLER).stdout.split() == ["unavailable", "warned"]
+
+
+TYPED_RECORD_ON_THE_LOOP = """
+import asyncio, threading
+
+def report(event, arguments):
+    on_loop = threading.current_thread() is threading.main_thread()
+    if on_loop and event == "import" and arguments[0].startswith("pandas"):
+        print(arguments[0])
+
+async def main():
+    async with rayqueue.aio.Producer(bootstrap_servers=servers) as shared:
+        await shared.send_and_wait(topic, {"number": 1})
+
+sys.addaudithook(report)
+asyncio.run(main())
+"""
+
+
+def test_asyncio_producer_does_not_import_pandas_on_the_loop(env: Env):
+    topic = env.topic(schema=pa.schema([("number", pa.int64())]))
+    assert run_script(env, topic, TYPED_RECORD_ON_THE_LOOP).stdout == ""
