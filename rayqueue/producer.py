@@ -150,10 +150,10 @@ class BaseProducer(ABC, Generic[DriverT]):
                         continue
                 break
             batch.room = room
+            start = len(fields)
             fields.extend(record)
-            end = len(fields)
-            if fields[-2] is record[TIMESTAMP] and state.open_batch is batch:
-                return future_type(batch, end // FIELD_COUNT - 1)  # type: ignore[arg-type]
+            if fields[start + TIMESTAMP] is record[TIMESTAMP] and state.open_batch is batch:
+                return future_type(batch, start // FIELD_COUNT)  # type: ignore[arg-type]
             with self._driver.lock:
                 row = batch.find(fields, record)
             if row is not None:
