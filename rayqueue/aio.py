@@ -663,6 +663,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         core = ProducerCore(self._config, driver.metadata, driver.lock, context)
         driver.manage(self, core.close_abandoned)
         self._finalizer = weakref.finalize(self, _warn_if_undelivered, driver, core)
+        driver.on_fork(core.topics.clear)
         # For each topic with calls that must wait, the futures that give those calls their turn.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._calls_until_yield = _CALLS_PER_YIELD
@@ -690,8 +691,8 @@ class Producer(BaseProducer[AsyncioDriver]):
         The call waits only for metadata and for buffer space. `on_delivery` runs on the event loop. `send` is an alias
         of this method. See `rayqueue.Producer.produce`.
         """
-        driver = self._driver
-        if driver.loop is not asyncio.get_running_loop() or driver.forked:
+        # `_call` binds the loop for each new batch. Looking up the running loop for each record would be too slow.
+        if (loop := self._driver.loop) is None or not loop.is_running():
             self._bind()
         self._calls_until_yield -= 1
         call = None
@@ -700,6 +701,7 @@ class Producer(BaseProducer[AsyncioDriver]):
                 return BaseProducer.produce(self, topic, value, key, partition, headers, timestamp, on_delivery)  # type: ignore[return-value]
             except WouldBlock as blocked:
                 call = blocked.resume
+        self._bind()
         arguments = (topic, value, key, partition, headers, timestamp, on_delivery)
         async with self._in_order(topic) as deadline:
             return await self._resume(call or partial(BaseProducer.produce, self, *arguments), deadline)
@@ -767,6 +769,7 @@ class Producer(BaseProducer[AsyncioDriver]):
                 del self._waiting[str(topic)]
 
     def _call(self, call: Callable[[], Any]) -> Any:
+        self._bind()
         return call()
 
     async def _resume(self, call: Callable[[], Any], deadline: float | None) -> Any:

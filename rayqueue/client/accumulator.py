@@ -28,7 +28,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import repeat
-from operator import attrgetter, floordiv
+from operator import floordiv
 from random import Random
 from typing import Any, Protocol
 
@@ -579,11 +579,6 @@ class RecordAccumulator:
             queue.slices.append(piece)
             self.ready[queue] = None
 
-    def oldest_queued(self) -> TopicBatch | None:
-        """Returns the oldest incomplete batch that is no longer pending."""
-        # The filter runs without allocating, so no finalizer can change the dict during the iteration.
-        return next(filter(attrgetter("queued"), self.incomplete), None)
-
     def undelivered(self) -> int:
         """Returns the number of records without an outcome. This method does not need the lock."""
         return sum(batch.undelivered for batch in list(self.incomplete))
@@ -606,7 +601,7 @@ class RecordAccumulator:
                 if batch.completed == batch.count:
                     del self.incomplete[batch]
                     batch.options = None
-                for wake, row in list(batch.waiters.items()):
+                for wake, row in batch.waiters.copy().items():
                     # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
                     if (batch.completed == batch.count or batch.is_done(row)) and batch.waiters.pop(
                         wake, None

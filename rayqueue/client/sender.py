@@ -279,7 +279,9 @@ class Sender:
 
     def _expire(self, now: float) -> None:
         timeout = self._config.delivery_timeout_ms / 1000
-        while batch := self._accumulator.oldest_queued():
+        for batch in list(self._accumulator.incomplete):
+            if not batch.queued:
+                continue  # The batch is still lingering, and every record gets at least one attempt.
             age = now - batch.created
             if age < timeout:
                 if min(age, now - self._last_leader_check) >= LEADER_CHECK_S:

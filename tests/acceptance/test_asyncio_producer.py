@@ -158,6 +158,27 @@ def test_producer_continues_on_a_new_loop(env: Env):
     assert env.read_numbers(topic) == [0, 1, 2]
 
 
+def test_forked_child_sends_only_its_own_records(env: Env):
+    topic = env.topic()
+    script = f"""
+import asyncio, os, rayqueue.aio
+producer = rayqueue.aio.Producer(bootstrap_servers={env.servers!r}, linger_ms=100_000)
+async def send_and_close(value):
+    await producer.produce({topic!r}, value)
+    await producer.close()
+async def main():
+    await producer.produce({topic!r}, b"1")
+    if os.fork() == 0:
+        asyncio.run(send_and_close(b"0"))
+        os._exit(0)
+    os.wait()
+    await send_and_close(b"2")
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", script], timeout=TIMEOUT, check=True)
+    assert env.read_numbers(topic) == [0, 1, 2]
+
+
 @pytest.mark.parametrize("scope", ["global producer", "pass"])
 def test_unclosed_producer_reports_its_undelivered_count(env: Env, scope):
     script = f"""
