@@ -39,7 +39,7 @@ from rayqueue.client.consumer_core import (
     parse_stop_at,
     parse_times,
 )
-from rayqueue.client.drivers import BlockingDriver
+from rayqueue.client.drivers import BlockingDriver, CallbackThread
 from rayqueue.client.scheduler import Operation
 from rayqueue.client.subscription_state import Subscription
 from rayqueue.config.clients import ConsumerConfig
@@ -88,10 +88,11 @@ class Consumer:
         self._callback_thread: int | None = None
         self._closing_thread: int | None = None
         self._deferred_close: Callable[[], None] | None = None  # A signal handler has called `close` inside a read.
-        self._commit_callbacks = concurrent.futures.ThreadPoolExecutor(1, "rayqueue-callbacks")
         self._driver = driver = BlockingDriver(self._config, "rayqueue-consumer")
         try:
-            self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground, self._watermarks_only)
+            self._core = ConsumerCore(
+                driver.metadata, self._config, driver.notify_foreground, driver.callbacks.run, self._watermarks_only
+            )
             driver.manage(self, self._core.close_abandoned)
             if names:
                 self.subscribe(names)
@@ -594,7 +595,7 @@ class Consumer:
             commit = self._core.prepare_commit(given)
         if not asynchronous and self._driver.can_wait:
             return self._driver.run(self._core.commit(commit))
-        future = _CommitFuture(self._commit_callbacks)
+        future = _CommitFuture(self._driver.callbacks)
         self._driver.start(self._core.commit(commit), future.complete)
         if not asynchronous:
             raise RequestTimeout(
@@ -701,7 +702,6 @@ class Consumer:
             driver.submit(core.close(remaining, commit))
             self._closing_thread = None
         driver.join(None if remaining is None else remaining + 1.0)
-        self._commit_callbacks.shutdown(wait=False)
 
     def __enter__(self) -> Consumer:
         return self
@@ -723,9 +723,9 @@ class Consumer:
 class _CommitFuture(concurrent.futures.Future[None]):
     """The outcome of an asynchronous commit. Its callbacks run outside the I/O thread, so they may use the consumer."""
 
-    def __init__(self, executor: concurrent.futures.Executor) -> None:
+    def __init__(self, callbacks: CallbackThread) -> None:
         super().__init__()
-        self._executor = executor
+        self._callback_thread = callbacks
         self.set_running_or_notify_cancel()  # A queued commit cannot be cancelled.
 
     def complete(self, error: BaseException | None) -> None:
@@ -735,11 +735,7 @@ class _CommitFuture(concurrent.futures.Future[None]):
             self.set_exception(error)
 
     def add_done_callback(self, fn: Callable[[Any], object]) -> None:
-        super().add_done_callback(fn if self.done() else partial(self._run_on_executor, fn))
-
-    def _run_on_executor(self, callback: Callable[[Any], object], _: object) -> None:
-        try:
-            # The future is done, so the base class calls the callback immediately and logs its exceptions.
-            self._executor.submit(super().add_done_callback, callback)
-        except RuntimeError:  # The process is exiting, and starts no more work on other threads.
-            callback(self)
+        if self.done():
+            super().add_done_callback(fn)
+        else:
+            super().add_done_callback(lambda future: self._callback_thread.run(partial(fn, future)))

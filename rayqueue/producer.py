@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import queue
-import threading
 import time
 import warnings
 from abc import ABC, abstractmethod
@@ -178,42 +176,6 @@ class BaseProducer(ABC, Generic[DriverT]):
         return f"<Producer {state}to {self._config.bootstrap_servers}, acks={acks}>"
 
 
-class _CallbackThread:
-    """Runs callbacks on a thread of their own, so that a slow callback never delays an acknowledgement."""
-
-    def __init__(self) -> None:
-        self.started = False
-        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._running = threading.Lock()
-        self._thread_id: int | None = None
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the caller is a callback."""
-        return threading.get_ident() == self._thread_id
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name="rayqueue-producer-callbacks", daemon=True).start()
-        self.started = True
-
-    def submit(self, callback: Callable[[], object]) -> None:
-        self._queue.put(callback)
-
-    def stop(self) -> None:
-        self._queue.put(None)
-
-    def _run(self) -> None:
-        if not self._running.acquire(blocking=False):
-            return  # Concurrent or interrupted callers have started a second thread.
-        self._thread_id = threading.get_ident()
-        while (callback := self._queue.get()) is not None:
-            try:
-                callback()
-            except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
-                log.exception("A delivery callback raised an exception. The record is not affected.")
-            del callback  # The callback may hold the last reference to the producer.
-
-
 class Producer(BaseProducer[BlockingDriver]):
     """Writes records to topics.
 
@@ -238,14 +200,15 @@ class Producer(BaseProducer[BlockingDriver]):
     _identity: FixedIdentity | None = None
 
     def _open(self) -> None:
-        driver, callbacks = BlockingDriver(self._config, "rayqueue-producer"), _CallbackThread()
+        driver = BlockingDriver(self._config, "rayqueue-producer")
+        callbacks = driver.callbacks
         with driver.lock:
             context = FutureContext(callbacks, driver.check_can_wait)
             core = ProducerCore(self._config, driver.metadata, driver.lock, context, identity=self._identity)
         driver.manage(self, core.close_abandoned)
         driver.on_fork(core.topics.clear)  # `produce` checks for a fork when it does not find its topic.
         self._core, self._topics, self._future_type = core, core.topics, RecordFuture
-        self._callbacks, self._driver = callbacks, driver
+        self._driver = driver
 
     send = BaseProducer.produce
 
@@ -356,7 +319,7 @@ class Producer(BaseProducer[BlockingDriver]):
         driver = self._driver
         if driver.forked or driver.scheduler.stopped:
             return len(self)
-        operation = method(timeout, not self._callbacks.is_current)
+        operation = method(timeout, not driver.callbacks.is_current)
         if not driver.can_wait:
             driver.submit(operation)
             return len(self)

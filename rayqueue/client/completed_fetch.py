@@ -30,7 +30,15 @@ from rayqueue.protocol.batch_header import (
     SPARSE_BATCH,
     count_valid_entries,
 )
-from rayqueue.protocol.batches import OFFSET_COLUMN, decode, message_size, offsets_of, read_records, unpack_entries
+from rayqueue.protocol.batches import (
+    OFFSET_COLUMN,
+    check_crc,
+    decode,
+    message_size,
+    offsets_of,
+    read_records,
+    unpack_entries,
+)
 from rayqueue.protocol.small_batches import Records
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
@@ -83,10 +91,11 @@ class CompletedFetch:
         valid = count_valid_entries(entries) if check_crcs and not is_mapped else len(entries) // ENTRY_SIZE
         if valid * ENTRY_SIZE != len(entries):
             raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
-        self._data = data if isinstance(data, pa.Buffer) else pa.py_buffer(data)
+        self._data = data
         self._entries = entries
         self._fields = list(ENTRY_FIELDS.iter_unpack(entries))
         self._check_crcs = check_crcs
+        self._verified = [not check_crcs] * len(self._fields)
         self._decoded: DecodedBatches | None = None
         self.base_offset: int = self._fields[0][_BASE_OFFSET]
         self.next_offset: int = self._fields[-1][_LAST_OFFSET] + 1
@@ -96,6 +105,22 @@ class CompletedFetch:
     def offset_after_batch(self, offset: int) -> int:
         """Returns the offset after the batch that contains `offset`."""
         return self._fields[bisect_left(self._fields, offset, key=_last_offset)][_LAST_OFFSET] + 1
+
+    def verify_ahead(self) -> None:
+        """Verifies the checksums from the first batch on, so that `decode` need not. Another thread may call this."""
+        for index in range(len(self._fields)):
+            if self._find_corruption(index) is not None:
+                return  # `decode` raises the error when it reaches the batch.
+
+    def _find_corruption(self, index: int) -> CorruptRecord | None:
+        if not self._verified[index]:
+            entry = self._fields[index]
+            try:
+                check_crc(pa.py_buffer(self._data), entry[_POSITION] - self._fields[0][_POSITION], entry)
+            except CorruptRecord as error:
+                return error
+            self._verified[index] = True
+        return None
 
     def decode(
         self,
@@ -130,7 +155,7 @@ class CompletedFetch:
             return cached
 
         fields = self._fields
-        first = bisect_left(fields, offset, key=_last_offset)
+        first = 0 if offset <= self.base_offset else bisect_left(fields, offset, key=_last_offset)
         entry, end = fields[first], first + 1
         kind, limit = entry[_ATTRIBUTES] & _KIND_ATTRIBUTES, entry[_POSITION] + max_bytes
         while (
@@ -180,13 +205,19 @@ class CompletedFetch:
         origin, entries = self._fields[0][_POSITION], unpack_entries(self._entries)
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
-            data = self._data.slice(min(self._fields[start][_POSITION] - origin, self._data.size))
+            data = pa.py_buffer(self._data)[self._fields[start][_POSITION] - origin :]
             if self.is_mapped and decoded.deserializers is not None:
                 # An idle application still holds its last message, which must not keep a deleted segment on the disk.
                 size = self._fields[stop][_POSITION] - self._fields[start][_POSITION] if stop < len(entries) else None
                 data = _copy(memoryview(data)[:size])
-            return decode(data, entries[start:stop], decoded.layout.log_schema, columns, self._check_crcs)
+            return decode(data, entries[start:stop], decoded.layout.log_schema, columns, check_crc=False)
 
+        # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
+        for index in reversed(range(first, end)):
+            if (corruption := self._find_corruption(index)) is not None:
+                if index == first:
+                    raise corruption
+                end = index
         try:
             batches = read(first, end)
         except CorruptRecord as error:

@@ -115,6 +115,7 @@ class ConsumerCore:
         metadata: The client's metadata cache.
         config: The consumer's settings.
         notify: Wakes the caller that waits for records. It must be safe in any thread and in signal handlers.
+        run_in_background: Runs a function on another thread, for `Fetcher`.
         watermarks_only: Whether to follow the high watermarks without fetching records.
 
     Attributes:
@@ -129,6 +130,7 @@ class ConsumerCore:
         metadata: ClusterMetadata,
         config: ConsumerConfig,
         notify: Callable[[], None],
+        run_in_background: Callable[[Callable[[], None]], None] | None = None,
         watermarks_only: bool = False,
     ) -> None:
         self.config = config
@@ -136,7 +138,13 @@ class ConsumerCore:
         self.scheduler = metadata.scheduler
         self.subscriptions = SubscriptionState()
         self.fetcher = Fetcher(
-            metadata, config, self.subscriptions, self._on_progress, self._request_attention, watermarks_only
+            metadata,
+            config,
+            self.subscriptions,
+            self._on_progress,
+            self._request_attention,
+            run_in_background,
+            watermarks_only,
         )
         self.membership: GroupMembership | None = None
         self._commits: CommitManager | None = None

@@ -23,6 +23,7 @@ import math
 import multiprocessing
 import multiprocessing.util
 import os
+import queue
 import selectors
 import socket
 import ssl
@@ -65,7 +66,7 @@ WAIT_SLICE_S = 0.25
 TIMEOUT_MARGIN_S = 1.0
 
 MAX_PIECES_PER_SEND = 512  # The kernel's limit is 1,024.
-MAX_READS_PER_EVENT = 16
+MAX_READS_PER_EVENT = 64
 _NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -187,12 +188,12 @@ class SocketTransport:
                 count = sock.recv_into(buffer)  # type: ignore[union-attr]
                 if not count:
                     raise BrokerNotAvailable(f"{connection.address} closed the connection.")
-                drained = count < len(buffer)
+                drained = count < min(len(buffer), framing.SMALL_FRAME_BYTES)  # More follows a large read.
                 connection.bytes_received(count)
                 reads += 1
                 if self._tls:
                     # TLS returns one record for each call, and the selector does not report decrypted bytes.
-                    if reads >= 16 * MAX_READS_PER_EVENT and not sock.pending():  # type: ignore[union-attr]
+                    if reads >= 4 * MAX_READS_PER_EVENT and not sock.pending():  # type: ignore[union-attr]
                         return
                 elif drained or reads >= MAX_READS_PER_EVENT:
                     return
@@ -508,17 +509,64 @@ class _Waker:
         self._writer.close()
 
 
+class CallbackThread:
+    """Runs the user's callbacks in order, so that they can be slow and can use the client. It starts on demand."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.started = False
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._running = threading.Lock()
+        self._thread_id: int | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is a callback."""
+        return threading.get_ident() == self._thread_id
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name=self._name, daemon=True).start()
+        self.started = True
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        self._queue.put(callback)
+
+    def run(self, callback: Callable[[], object]) -> None:
+        """Works like `submit`, and starts the thread if necessary."""
+        self._queue.put(callback)
+        if not self.started:
+            self.start()
+
+    def stop(self) -> None:
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        if not self._running.acquire(blocking=False):
+            return  # Concurrent or interrupted callers have started a second thread.
+        self._thread_id = threading.get_ident()
+        while (callback := self._queue.get()) is not None:
+            try:
+                callback()
+            except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
+                log.exception("A callback raised an exception. The client is not affected.")
+            del callback  # The callback may hold the last reference to the producer.
+
+
 class BlockingDriver(Driver):
     """Runs a client on one I/O thread.
 
     Args:
         config: The client's settings.
         name: The name of the thread.
+
+    Attributes:
+        callbacks: The second thread of the client, if it needs one.
     """
 
     def __init__(self, config: CommonConfig, name: str = "rayqueue-client") -> None:
         self._sleeping = False
         super().__init__(config)
+        self.callbacks = CallbackThread(f"{name}-callbacks")
         self._waker = _Waker()
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._waker.reader, selectors.EVENT_READ)
@@ -690,6 +738,7 @@ class BlockingDriver(Driver):
                 self.scheduler.stopped = True
                 self._shut_down()
         finally:
+            self.callbacks.stop()
             self._selector.close()
             self._waker.close()
             self.notify_foreground()

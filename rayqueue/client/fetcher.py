@@ -49,6 +49,7 @@ from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, check_version
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import Endpoint, PartitionInfo
+from rayqueue.protocol.ipc import CRC_RELEASES_GIL
 from rayqueue.protocol.replica import (
     EARLIEST_TIMESTAMP,
     FETCH,
@@ -121,6 +122,8 @@ class Fetcher:
         subscriptions: The assigned partitions.
         on_change: Called when records, a position or a watermark have arrived outside a poll.
         on_error: Called when `next_error` has a new error.
+        run_in_background: Runs a function on another thread. With it, the fetcher verifies the checksums of mapped
+            batches while the application works on the previous table.
         watermarks_only: Whether to follow the high watermarks without fetching records.
 
     Attributes:
@@ -135,6 +138,7 @@ class Fetcher:
         subscriptions: SubscriptionState,
         on_change: Callable[[], None],
         on_error: Callable[[], None],
+        run_in_background: Callable[[Callable[[], None]], None] | None = None,
         watermarks_only: bool = False,
     ) -> None:
         self._metadata = metadata
@@ -144,6 +148,7 @@ class Fetcher:
         self._subscriptions = subscriptions
         self._on_change = on_change
         self._on_error = on_error
+        self._run_in_background = run_in_background if config.check_crcs and CRC_RELEASES_GIL else None
         self._watermarks_only = watermarks_only
         self._deserializers = Deserializers(
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
@@ -451,13 +456,15 @@ class Fetcher:
         for state in self._subscriptions.assignment.values():
             if state.lookup is not None:
                 self._metadata.request_update()
-            if state.position is not None and state.current is not None:
-                if state.position >= state.current.next_offset:
-                    state.current = None
-                elif state.current.is_mapped and (state.session is None or state.position < state.log_start):
-                    # Without a subscription, the consumer would not learn that the segment has been deleted.
-                    self._discard(state)
-                    self._mark_changed(state)
+            if state.position is None:
+                continue
+            if state.current is not None and state.position >= state.current.next_offset:
+                state.current = None
+            # Without a subscription, the consumer would not learn that a segment has been deleted.
+            may_be_deleted = state.session is None or state.position < state.log_start
+            if may_be_deleted and any(fetch and fetch.is_mapped for fetch in (state.current, *state.fetches)):
+                self._discard(state)
+                self._mark_changed(state)
             if state.mapped_log is not None and state.current is None:
                 state.mapped_log.release()
         if self.ready:
@@ -731,7 +738,21 @@ class Fetcher:
             rows_left -= stop - start
             bytes_left -= decoded.size * (stop - start) // len(decoded.offsets)
             self._advance(state, decoded, stop)
+            self._read_ahead(state)
         return self._tables.build(pieces, columns) if pieces else None
+
+    def _read_ahead(self, state: TopicPartitionState) -> None:
+        """Maps the batches after a large mapped fetch, and lets another thread verify their checksums."""
+        current = state.current
+        if self._run_in_background is None or state.fetches or current is None or current.size < DECODE_BYTES:
+            return
+        if current.next_offset < (state.mapped_end if state.end is None else min(state.mapped_end, state.end)):
+            fetch = self._read_mapped(
+                state, current.next_offset, self._config.max_partition_fetch_bytes, state.mapped_end
+            )
+            if fetch is not None:
+                state.fetches.append(fetch)
+                self._run_in_background(fetch.verify_ahead)
 
     def _advance(self, state: TopicPartitionState, decoded: DecodedBatches, stop: int) -> None:
         """Moves a partition's position behind the rows before `stop`."""
@@ -805,7 +826,7 @@ class Fetcher:
         fetches, session = state.fetches, state.session
         while fetches and fetches[0].base_offset <= position:
             fetch = fetches.popleft()
-            if session is not None:
+            if session is not None and not fetch.is_mapped:
                 state.charged_bytes -= fetch.size
                 session.buffered_bytes -= fetch.size
                 self._send_changes(session)
@@ -813,18 +834,20 @@ class Fetcher:
                 return fetch
         if position < state.mapped_end:
             limit = min(state.mapped_end, fetches[0].base_offset) if fetches else state.mapped_end
-            return self._read_mapped(state, self._config.max_partition_fetch_bytes, limit)
+            return self._read_mapped(state, position, self._config.max_partition_fetch_bytes, limit)
         if fetches or session is None:
             # The buffer is empty, or its next batches follow a range that was in a mapping which has been dropped.
             self._discard(state)
             self._mark_changed(state)
         return None
 
-    def _read_mapped(self, state: TopicPartitionState, max_bytes: int, limit: int) -> CompletedFetch | None:
-        assert state.mapped_log is not None and state.position is not None
-        is_deleted = state.position < state.log_start  # The files may still contain records that were deleted.
+    def _read_mapped(
+        self, state: TopicPartitionState, offset: int, max_bytes: int, limit: int
+    ) -> CompletedFetch | None:
+        assert state.mapped_log is not None
+        is_deleted = offset < state.log_start  # The files may still contain records that were deleted.
         try:
-            found = None if is_deleted else state.mapped_log.read(state.position, max_bytes, limit)
+            found = None if is_deleted else state.mapped_log.read(offset, max_bytes, limit)
         except OffsetOutOfRange:
             found = None
         except (StorageError, CorruptRecord) as error:
@@ -846,7 +869,7 @@ class Fetcher:
                 return True  # The partition will receive nothing more, or some of these records were already returned.
             available += state.charged_bytes
             if state.position < state.mapped_end and (
-                fetch := self._read_mapped(state, config.fetch_min_bytes, state.mapped_end)
+                fetch := self._read_mapped(state, state.position, config.fetch_min_bytes, state.mapped_end)
             ):
                 available += fetch.size if fetch.next_offset >= state.mapped_end else config.fetch_min_bytes
         if not available:

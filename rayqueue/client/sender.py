@@ -52,6 +52,8 @@ log = logging.getLogger("rayqueue.producer")
 # With this many recent requests in flight, new records wait for a response and are then sent together. Otherwise a
 # fast caller would fill every connection with requests of one record each.
 MAX_EAGER_REQUESTS = 2
+# They also wait while the latest request in flight is younger than this, because its response is then imminent.
+MIN_REQUEST_INTERVAL_S = 0.0005
 # New records also wait above this number of topic batches, which limits the overhead while a partition is stalled.
 MAX_EAGER_BATCHES = 1000
 # The longest time that records wait in this way. While records are in flight, the sender also runs at this interval.
@@ -235,6 +237,8 @@ class Sender:
     def _is_eager(self, now: float) -> bool:
         """Returns whether a batch that is not full should be sent without waiting for more records."""
         if len(self._accumulator.incomplete) > MAX_EAGER_BATCHES:
+            return False
+        if self._in_flight and now - self._last_sent_at < MIN_REQUEST_INTERVAL_S:
             return False
         request = next(islice(reversed(self._in_flight), MAX_EAGER_REQUESTS - 1, None), None)
         return request is None or now - request.sent_at > MAX_GATHER_S

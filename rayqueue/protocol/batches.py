@@ -117,7 +117,7 @@ def message_size(data: ipc.Bytes, start: int, entry: Sequence[Any]) -> int:
 
 
 def read_records(
-    data: pa.Buffer, start: int, entry: Sequence[Any], check_crc: bool = True
+    data: ipc.Bytes, start: int, entry: Sequence[Any], check_crc: bool = True
 ) -> small_batches.Records | None:
     """Copies the records out of a small batch of the default schema, without using Arrow.
 
@@ -138,9 +138,9 @@ def read_records(
         return None
     if count > small_batches.READ_RECORDS_MAX or length > small_batches.BYTES_MAX:
         return None
-    if start < 0 or start + length > data.size or header_length > length:
+    if start < 0 or start + length > len(data) or header_length > length:
         raise _corrupt(entry, "is incomplete")
-    message = data.slice(start, length).to_pybytes()
+    message = bytes(data[start : start + length])
     if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], crc):
         raise _corrupt(entry, "does not match its CRC32C")
     try:

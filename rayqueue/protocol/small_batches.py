@@ -4,7 +4,8 @@ Every pyarrow or NumPy call costs microseconds regardless of the data size. One 
 pyarrow and about 5 with this module, on both the producer and the consumer.
 
 The writer produces an ordinary uncompressed IPC message. The reader accepts a stored batch from any writer, and checks
-every count, length and offset before it uses it. The body has these buffers, each padded to 8 bytes::
+every count, length and offset before it uses it. The leader accepts a message without Arrow's validation if it is
+exactly what the writer produces. The body has these buffers, each padded to 8 bytes::
 
     key, value   validity bitmap (empty without nulls) | n + 1 int32 offsets | bytes
     headers      validity bitmap | n + 1 int32 offsets | empty bitmap of the m pairs
@@ -18,8 +19,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise
-from typing import NamedTuple, TypeAlias
+from itertools import accumulate, pairwise, repeat
+from operator import getitem
+from typing import Any, NamedTuple, TypeAlias
 
 import google_crc32c
 import pyarrow as pa
@@ -39,6 +41,7 @@ BYTES_MAX = 256 * 1024
 _NODES = 7  # key, value, headers, its struct, names, values; timestamp
 _BUFFERS = 17
 _TIMES = [struct.Struct(f"<{count}q") for count in range(WRITE_RECORDS_MAX + 1)]
+_OFFSETS = [struct.Struct(f"<{count + 1}i") for count in range(WRITE_RECORDS_MAX + 1)]
 _PAD = [bytes(-size % 8) for size in range(8)]
 
 # Writing
@@ -160,14 +163,10 @@ def _validity(values: Sequence[object]) -> tuple[int, int, bytes]:
 
 def _pack_offsets(values: Sequence[Sequence[object]]) -> tuple[int, bytes]:
     """Returns the length of the values' offsets buffer, and the padded buffer."""
-    packed = _offsets_struct(len(values)).pack(*accumulate(map(len, values), initial=0))
+    layout = _OFFSETS[len(values)] if len(values) < len(_OFFSETS) else struct.Struct(f"<{len(values) + 1}i")
+    packed = layout.pack(0, *accumulate(map(len, values)))
     length = len(packed)
     return length, packed + b"\0\0\0\0" if length & 7 else packed
-
-
-@lru_cache(maxsize=1024)
-def _offsets_struct(count: int) -> struct.Struct:
-    return struct.Struct(f"<{count + 1}i")
 
 
 # Reading
@@ -189,6 +188,7 @@ _VARIABLE = (
 _FIXED = [(start, end, _STORED_METADATA[start:end]) for (_, start), (end, _) in pairwise(((0, 0), *_VARIABLE))]
 # The index in _NUMBERS of each column's first buffer. Each buffer has a position and a length.
 _KEYS, _VALUES, _LISTS, _NAMES, _CONTENTS, _TIMESTAMP_BITMAP, _TIMESTAMPS = 15, 21, 27, 33, 39, 45, 47
+_BAD_BUFFER = "a buffer is outside the body or too short"
 
 
 class Records(NamedTuple):
@@ -232,30 +232,26 @@ def read_batch(message: bytes, header_length: int, rows: int) -> Records | None:
     names, name_nulls, contents, content_nulls, timestamps, timestamp_nulls = numbers[9:_KEYS]
     if struct_nulls or name_nulls or names != pairs or contents != pairs or pairs > READ_PAIRS_MAX:
         return None
-    if _INT64.unpack_from(message, ipc.BODY_LENGTH_AT)[0] != size or timestamp_nulls:
+    if _INT64.unpack_from(message, ipc.BODY_LENGTH_AT)[0] != size or timestamp_nulls or pairs < 0:
         raise CorruptRecord("the metadata does not match the body")
     if not rows == length == keys == values == lists == timestamps:
         raise CorruptRecord(f"it has {length} rows instead of {rows}")
     timestamps_at, timestamps_length = numbers[_TIMESTAMPS:]
+    if timestamps_at < 0 or not 8 * rows <= timestamps_length <= size - timestamps_at:
+        raise CorruptRecord(_BAD_BUFFER)
     return Records(
-        _read_binary(message, size, rows, key_nulls, *numbers[_KEYS:_VALUES]),
+        [None] * rows if key_nulls == rows else _read_binary(message, size, rows, key_nulls, *numbers[_KEYS:_VALUES]),
         _read_binary(message, size, rows, value_nulls, *numbers[_VALUES:_LISTS]),
         None if list_nulls == rows else _read_headers(message, size, rows, list_nulls, pairs, content_nulls, numbers),
-        _TIMES[rows].unpack_from(message, _buffer_start(size, timestamps_at, timestamps_length, 8 * rows)),
+        _TIMES[rows].unpack_from(message, _BODY_AT + timestamps_at),
     )
-
-
-def _buffer_start(size: int, at: int, length: int, min_length: int) -> int:
-    """Returns the position of a buffer in the message, after checking its bounds and its length."""
-    if not (at >= 0 and min_length <= length <= size - at):
-        raise CorruptRecord("a buffer is outside the body or too short")
-    return _BODY_AT + at
 
 
 def _read_offsets(message: bytes, size: int, count: int, at: int, length: int, limit: int) -> Sequence[int]:
     """Returns the `count` + 1 offsets of a column whose data has the length `limit`."""
-    start = _buffer_start(size, at, length, 4 * count + 4)  # This check also bounds the count.
-    offsets = _offsets_struct(count).unpack_from(message, start)
+    if at < 0 or not 4 * count + 4 <= length <= size - at:
+        raise CorruptRecord(_BAD_BUFFER)
+    offsets = _OFFSETS[count].unpack_from(message, _BODY_AT + at)
     if (
         offsets[0] < 0
         or offsets[-1] > limit
@@ -268,33 +264,25 @@ def _read_offsets(message: bytes, size: int, count: int, at: int, length: int, l
 def _read_valid(message: bytes, size: int, count: int, nulls: int, at: int, length: int) -> list[bool]:
     """Returns whether each of `count` values is not null."""
     min_length = (count + 7) // 8
-    start = _buffer_start(size, at, length, min_length)
-    bits = int.from_bytes(message[start : start + min_length], "little")
+    if at < 0 or not min_length <= length <= size - at:
+        raise CorruptRecord(_BAD_BUFFER)
+    bits = int.from_bytes(message[_BODY_AT + at : _BODY_AT + at + min_length], "little")
     valid = [bits >> index & 1 == 1 for index in range(count)]
     if valid.count(False) != nulls:
         raise CorruptRecord("a validity bitmap does not match its null count")
     return valid
 
 
-def _read_bytes(
-    message: bytes, size: int, count: int, offsets_at: int, offsets_length: int, data_at: int, data_length: int
-) -> list[bytes]:
-    """Returns the values of a binary column, ignoring its validity bitmap."""
-    start = _buffer_start(size, data_at, data_length, 0)
-    offsets = _read_offsets(message, size, count, offsets_at, offsets_length, data_length)
-    if count == 1:
-        return [message[start + offsets[0] : start + offsets[1]]]
-    data = message[start : start + data_length]
-    return [data[begin:end] for begin, end in pairwise(offsets)]
-
-
-def _read_binary(
-    message: bytes, size: int, count: int, nulls: int, bits_at: int, bits_length: int, *bytes_at: int
-) -> list[bytes | None]:
-    """Returns the values of a binary column. `bytes_at` locates its offsets and its data."""
+def _read_binary(message: bytes, size: int, count: int, nulls: int, *buffers: int) -> list[bytes | None]:
+    """Returns the values of a binary column. `buffers` has the position and the length of its three buffers."""
     if nulls == count:
         return [None] * count
-    result: list[bytes | None] = [*_read_bytes(message, size, count, *bytes_at)]
+    bits_at, bits_length, offsets_at, offsets_length, data_at, data_length = buffers
+    if data_at < 0 or not 0 <= data_length <= size - data_at:
+        raise CorruptRecord(_BAD_BUFFER)
+    offsets = _read_offsets(message, size, count, offsets_at, offsets_length, data_length)
+    data = message[_BODY_AT + data_at : _BODY_AT + data_at + data_length]
+    result: list[bytes | None] = [*map(getitem, repeat(data), map(slice, offsets, offsets[1:]))]
     if nulls:
         valid = _read_valid(message, size, count, nulls, bits_at, bits_length)
         result = [value if is_valid else None for value, is_valid in zip(result, valid, strict=True)]
@@ -310,7 +298,7 @@ def _read_headers(
     result: list[tuple[str, bytes | None]] = []
     if pairs:
         # Names are never null, so reading them first checks the number of pairs against the body.
-        names = _read_bytes(message, size, pairs, *numbers[_NAMES + 2 : _CONTENTS])
+        names: list[Any] = _read_binary(message, size, pairs, 0, *numbers[_NAMES:_CONTENTS])
         contents = _read_binary(message, size, pairs, content_nulls, *numbers[_CONTENTS:_TIMESTAMP_BITMAP])
         try:
             result = [(name.decode(), content) for name, content in zip(names, contents, strict=True)]
@@ -321,3 +309,71 @@ def _read_headers(
         valid = _read_valid(message, size, rows, nulls, bits_at, bits)
         lists = [items if is_valid else [] for items, is_valid in zip(lists, valid, strict=True)]
     return lists
+
+
+# Validating
+
+# The field nodes and the buffers in the writer's metadata, and the constant parts of the stored metadata.
+_WRITTEN_NODES = slice(88, 88 + 16 * _NODES)
+_WRITTEN_BUFFERS = slice(_WRITTEN_NODES.stop + 8, None)
+_STORED_PARTS = [part for _, _, part in _FIXED]
+
+
+def check_message(metadata: bytes, body: memoryview) -> tuple[tuple[bytes, bytes], int, Sequence[int]] | None:
+    """Recognizes the output of `write_message`, which is always a valid batch of the default schema.
+
+    Returns:
+        The message's `ipc.metadata_template`, its number of null keys and its timestamps. None if the message is
+        anything else, in which case Arrow must validate it.
+    """
+    if len(metadata) != _HEADER.size:
+        return None
+    start, size, kind, rows, nodes_head, *numbers = _HEADER.unpack(metadata)
+    nodes, buffers_head, buffers = numbers[: 2 * _NODES], numbers[2 * _NODES], numbers[2 * _NODES + 1 :]
+    if (start, kind, nodes_head, buffers_head, size) != (_START, _TYPE, _NODES_HEAD, _BUFFERS_HEAD, len(body)):
+        return None
+    if not 0 < rows <= WRITE_RECORDS_MAX or size < 8 * rows:
+        return None
+    before_size, before_header, before_rows, before_nodes, before_buffers = _STORED_PARTS
+    template = (
+        before_size + _INT64.pack(size) + before_header,
+        b"".join((before_rows, _INT64.pack(rows), before_nodes, metadata[_WRITTEN_NODES], before_buffers))
+        + metadata[_WRITTEN_BUFFERS],
+    )
+    null_keys = nodes[1]
+    if null_keys not in (0, rows) or nodes != [rows, null_keys, rows, 0, rows, rows, 0, 0, 0, 0, 0, 0, rows, 0]:
+        # The batch has headers, or some null keys or values. It is valid if encoding its records reproduces it.
+        try:
+            records = read_batch(bytes(ipc.VALUE_DIGITS).join(template) + body, _BODY_AT, rows)
+        except CorruptRecord:
+            return None
+        if records is None:
+            return None
+        keys = None if null_keys == rows else records.keys
+        headers = records.headers and [pairs or None for pairs in records.headers]
+        if write_message(keys, records.values, headers, records.times)[0] != metadata + body:
+            return None
+        return template, null_keys, records.times
+
+    # Only the offsets and the sizes vary. All other bytes are either data or zeros.
+    length = 4 * rows + 4
+    _, expected, zeros, at = _write_nulls(rows, 0) if null_keys else (0, (), b"", 0)
+    if body[:at] != zeros:
+        return None
+    for data_size in (buffers[11],) if null_keys else (buffers[5], buffers[11]):
+        if at + length > size:
+            return None
+        offsets = _OFFSETS[rows].unpack_from(body, at)
+        if offsets[0] or offsets[-1] != data_size or list(offsets) != sorted(offsets):
+            return None
+        data_at = at + (length + 7 & ~7)
+        expected += (at, 0, at, length, data_at, data_size)
+        at = data_at + (data_size + 7 & ~7)
+    bits = (rows + 7) // 8
+    lists_at = at + (bits + 7 & ~7)
+    end = lists_at + (length + 7 & ~7)
+    expected += (at, bits, lists_at, length, end, 0)
+    expected += (end, 0, end, 4, end + 8, 0, end + 8, 0, end + 8, 4, end + 16, 0, end + 16, 0, end + 16, 8 * rows)
+    if tuple(buffers) != expected or size != end + 16 + 8 * rows or body[at : end + 16] != bytes(end + 16 - at):
+        return None
+    return template, null_keys, _TIMES[rows].unpack_from(body, end + 16)

@@ -5,14 +5,13 @@ the metadata that it will store, and then lets Arrow validate the body against t
 producer's own metadata, which can make the same body mean something else. For example, Arrow's metadata version 4 can
 name a compression codec in its custom metadata.
 
+Small batches from rayqueue's own producer skip Arrow, because `small_batches.check_message` recognizes them faster.
+
 Followers receive batches that a leader has validated, so they check only the CRCs.
 """
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Callable
-from operator import itemgetter
 from typing import Any
 
 import google_crc32c
@@ -22,7 +21,7 @@ import pyarrow as pa
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RecordTooLarge, SchemaMismatch
-from rayqueue.protocol import ipc
+from rayqueue.protocol import ipc, small_batches
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
 from rayqueue.protocol.batches import int64_values
 from rayqueue.protocol.ipc import LogBatch
@@ -37,37 +36,6 @@ _OFFSET_TYPES: dict[int, np.dtype[Any]] = {
 }
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
 _MAX_VALUES_WITHOUT_BYTES = 1 << 16
-
-# The buffers of the default schema whose content cannot make a batch invalid: keys, values, header values, timestamps.
-_OPAQUE_BUFFERS = (2, 5, 14, 16)
-_SHAPE_MAX_ROWS = 16
-_SHAPE_MAX_BYTES = 1024
-_MAX_SHAPES = 2048
-
-
-class _Shape(msgspec.Struct, gc=False):
-    """The structure of a small, uncompressed batch of the default schema that Arrow has validated.
-
-    Arrow's verdict depends only on the metadata, the validity bitmaps, the offsets and the header names. Another batch
-    in which all of these bytes are equal is therefore valid too.
-
-    Attributes:
-        slice_structure: Returns the bitmaps, offsets and header names of a body.
-        structure: Those parts of the validated body, concatenated.
-    """
-
-    slice_structure: Callable[[memoryview], tuple[memoryview, ...]]
-    structure: bytes
-    body_size: int
-    rows: int
-    null_keys: int
-    timestamps: struct.Struct
-    timestamps_at: int
-    template: tuple[bytes, bytes]
-
-
-# Shapes by the producer's metadata. All partitions share them, and each access is atomic under the GIL.
-_shapes: dict[bytes, _Shape] = {}
 
 
 class ValidatedBatch(msgspec.Struct, gc=False):
@@ -102,7 +70,7 @@ class LogValidator:
         self._layout = _count_nodes_and_buffers(schema.types)
         self._key = schema.get_field_index(key_column)
         self._required = [index for index, field in enumerate(schema) if not field.nullable]
-        self._uses_shapes = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
+        self._has_default_schema = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
 
     def validate(self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int) -> ValidatedBatch:
         """Checks a batch against the request that describes it and against the topic.
@@ -128,17 +96,12 @@ class LogValidator:
             raise CorruptRecord("The batch does not match its CRC32C. It was corrupted in transit.")
 
         size = len(body)
-        shape = _shapes.get(metadata) if self._uses_shapes else None
-        if (
-            shape is not None
-            and size == shape.body_size
-            and size <= config.max_message_bytes
-            and size <= self._max_batch_bytes
-            and b"".join(shape.slice_structure(body)) == shape.structure
-        ):
-            template, rows, codec = shape.template, shape.rows, "none"
-            null_keys = 0 if self._key else shape.null_keys
-            timestamps = shape.timestamps.unpack_from(body, shape.timestamps_at)
+        small = None
+        if self._has_default_schema and size <= config.max_message_bytes and size <= self._max_batch_bytes:
+            small = small_batches.check_message(metadata, body)
+        if small is not None:
+            template, null_keys, timestamps = small
+            rows, codec, null_keys = len(timestamps), "none", 0 if self._key else null_keys
             low, high = min(timestamps), max(timestamps)
         else:
             message = ipc.split_message(pa.py_buffer(view))
@@ -154,8 +117,6 @@ class LogValidator:
             null_keys = records.column(self._key).null_count if self._key >= 0 else 0
             values = int64_values(records.column(records.num_columns - 1))
             low, high = int(values.min()), int(values.max())
-            if self._uses_shapes and codec == "none" and rows <= _SHAPE_MAX_ROWS:
-                _remember_shape(message, template, null_keys=records.column(0).null_count)
 
         if rows != batch.record_count:
             raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
@@ -264,21 +225,6 @@ class _MessageFile:
             return self._body
         part, self._metadata = self._metadata[:size], self._metadata[size:]
         return part
-
-
-def _remember_shape(message: ipc.IpcMessage, template: tuple[bytes, bytes], null_keys: int) -> None:
-    buffers = list(struct.iter_unpack("<qq", message.buffers))
-    slices = [slice(at, at + size) for i, (at, size) in enumerate(buffers) if size and i not in _OPAQUE_BUFFERS]
-    slice_structure = itemgetter(*slices)  # A valid batch has at least three offsets buffers.
-    structure = b"".join(slice_structure(memoryview(message.body)))
-    if len(message.header) + len(structure) > _SHAPE_MAX_BYTES:
-        return
-    if len(_shapes) >= _MAX_SHAPES:
-        _shapes.clear()
-    rows, timestamps = message.length, struct.Struct(f"<{message.length}q")
-    _shapes[message.header] = _Shape(
-        slice_structure, structure, message.body.size, rows, null_keys, timestamps, buffers[-1][0], template
-    )
 
 
 def _check_record_sizes(records: pa.RecordBatch, limit: int) -> None:

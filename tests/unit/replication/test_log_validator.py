@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import random
 import struct
-import sys
 from collections import Counter
+from typing import Any
+from unittest import mock
 
 import google_crc32c
 import msgspec
 import pyarrow as pa
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rayqueue.client.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
 from rayqueue.client.tables import TopicLayout
@@ -24,14 +27,13 @@ from rayqueue.errors import (
     SchemaMismatch,
     UnsupportedVersion,
 )
-from rayqueue.protocol import ipc
+from rayqueue.protocol import ipc, small_batches
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.protocol.batches import decode, encode_batch, unpack_entries
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema, typed_log_schema
 from rayqueue.protocol.small_batches import write_message
-from rayqueue.replication import log_validator
 from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
 from rayqueue.storage.cleaner import KeyColumns, LogCleaner
 from rayqueue.storage.log import Log, marker_path
@@ -116,8 +118,7 @@ def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
 @pytest.mark.parametrize("rows", [default_rows([b"a", None]), default_rows([bytes(900)] * 500), typed_rows(3)])
 def test_valid_batch_is_read_back_unchanged(rows: pa.RecordBatch, codec: str) -> None:
     request = describe(serialize(rows, codec), rows.num_rows, codec)
-    for _ in range(2):  # The second call can use the cached shape.
-        assert consume(*store(validate(rows, codec), request), rows.schema).equals(rows)
+    assert consume(*store(validate(rows, codec), request), rows.schema).equals(rows)
 
 
 @pytest.mark.parametrize(
@@ -285,6 +286,7 @@ def mutate(data: bytes, rng: random.Random) -> bytes:
 
 SEEDS = {
     "one record": (DEFAULT_SCHEMA, 1, "none", write_message(None, [b"value"], None, [NOW])[0]),
+    "keys": (DEFAULT_SCHEMA, 3, "none", write_message([b"k", b"", b"ey"], [b"a", b"", b"b" * 9], None, [NOW] * 3)[0]),
     "headers": (
         DEFAULT_SCHEMA,
         3,
@@ -300,7 +302,7 @@ SEEDS = {
 
 @pytest.mark.parametrize("name", SEEDS)
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
-    """It also checks that the shape cache never changes the result."""
+    """It also checks that the shortcut for small batches never changes the result."""
     schema, count, codec, original = SEEDS[name]
     validator, rng, outcomes = LogValidator(schema, schema.names[0], MAX_BYTES), random.Random(name), Counter()
 
@@ -313,30 +315,40 @@ def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: s
 
     for _ in range(1500 * soak):
         data = mutate(original, rng)
-        log_validator._shapes.clear()
-        uncached = attempt(data)
-        log_validator._shapes.clear()
-        assert isinstance(attempt(original), tuple)
-        assert attempt(data) == uncached
-        outcomes[isinstance(uncached, tuple)] += 1
-        if isinstance(uncached, tuple):
-            consume(*uncached, schema)
+        with mock.patch.object(small_batches, "check_message", return_value=None):
+            by_arrow = attempt(data)
+        assert attempt(data) == by_arrow
+        outcomes[isinstance(by_arrow, tuple)] += 1
+        if isinstance(by_arrow, tuple):
+            consume(*by_arrow, schema)
             if rng.random() < 0.1 or len(data) != len(original):
-                recover_and_compact(uncached, schema)
+                recover_and_compact(by_arrow, schema)
     assert min(outcomes[True], outcomes[False]) > 30
 
 
-def test_repeated_shape_is_validated_without_arrow() -> None:
-    validator, calls = LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES), []
-    first, second = (write_message([key], [key * 9], None, [NOW])[0] for key in (b"a", b"b"))
-    validator.validate(describe(first, 1), first, CONFIG, NOW)
-    request = describe(second, 1)
-    sys.setprofile(lambda frame, event, _: calls.append(frame.f_code.co_name) if event == "call" else None)
-    try:
-        validator.validate(request, second, CONFIG, NOW)
-    finally:
-        sys.setprofile(None)
-    assert len(calls) <= 5
+@given(
+    st.lists(
+        st.tuples(
+            st.none() | st.binary(max_size=9),
+            st.none() | st.binary(max_size=9),
+            st.none()
+            | st.lists(st.tuples(st.text(max_size=3), st.none() | st.binary(max_size=3)), min_size=1, max_size=2),
+        ),
+        min_size=1,
+        max_size=8,
+    ),
+    st.booleans(),
+)
+def test_small_batches_of_the_producer_are_validated_without_arrow(records: list[Any], plain: bool) -> None:
+    keys, values, headers = map(list, zip(*records, strict=True))
+    if plain:
+        keys, values, headers = [keys[0]] * len(keys), [value or b"" for value in values], []
+    has_keys = keys.count(None) < len(keys)
+    data, _ = write_message(keys if has_keys else None, values, headers if any(headers) else None, [NOW] * len(values))
+    validator, request = LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES), describe(data, len(values))
+    with mock.patch.object(ipc, "split_message", side_effect=AssertionError):
+        stored = store(validator.validate(request, data, CONFIG, NOW), request)
+    assert consume(*stored, DEFAULT_SCHEMA)["value"].to_pylist() == values
 
 
 def replicated(*batches: ipc.LogBatch) -> tuple[bytes, bytes]:
