@@ -694,7 +694,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         # `_call` binds the loop for each new batch. Looking up the running loop for each record would be too slow.
         if (loop := self._driver.loop) is None or not loop.is_running():
             self._bind()
-        self._calls_until_yield -= 1
+        self._calls_until_yield -= 1 if type(value) is bytes else 10  # Validating or serializing a value takes longer.
         call = None
         if self._calls_until_yield > 0 and not (self._waiting and str(topic) in self._waiting):
             try:

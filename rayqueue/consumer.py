@@ -378,10 +378,10 @@ class Consumer:
             self._reading_thread = thread
             if membership is not None:
                 membership.polling = membership.polled = True
-            wait, interrupted = not (fetcher.ready or bounded), False
+            wait, interrupted, nested = not (fetcher.ready or bounded), False, self._callback_thread == thread
             while True:
-                if core.needs_attention or interrupted:
-                    self._run_callbacks(nested=self._callback_thread == thread)
+                if interrupted or (core.needs_attention and not nested):
+                    self._run_callbacks(nested)
                     core.subscriptions.returned, wait = {}, False
                 if core.closing:
                     return None
@@ -402,7 +402,7 @@ class Consumer:
                     return result if convert is None else convert(result)
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
                     return None
-                if time.monotonic() >= deadline and not (core.needs_attention and wait):
+                if time.monotonic() >= deadline and not (core.needs_attention and wait and not nested):
                     return None
                 wait = True
         except BaseException as error:

@@ -1,5 +1,4 @@
-"""The implementation of the producer, the consumer and the admin client.
+"""The internals of the producer, the consumer and the admin client, which the blocking and asyncio classes share.
 
-Each client has one core that does no I/O. The cores share `scheduler`, `network` and `metadata`. The module `drivers`
-connects them to sockets, either on an I/O thread for the blocking clients or on the event loop for `rayqueue.aio`.
+Only `drivers` uses sockets and threads. See "Clients" in docs/development/architecture.md for an overview.
 """

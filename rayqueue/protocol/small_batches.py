@@ -19,8 +19,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise, repeat
-from operator import getitem
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 import google_crc32c
@@ -37,6 +36,9 @@ WRITE_RECORDS_MAX = 256
 READ_RECORDS_MAX = 64
 READ_PAIRS_MAX = 16
 BYTES_MAX = 256 * 1024
+
+# Batches with the same number of records and the same total sizes have the same metadata, which is cached.
+_MAX_CACHED_SHAPES = 2048
 
 _NODES = 7  # key, value, headers, its struct, names, values; timestamp
 _BUFFERS = 17
@@ -98,17 +100,21 @@ def write_message(
         header_nulls, header_buffers, header_data, at = _write_lists(headers, at)
         pairs, pair_nulls, pair_buffers, pair_data, at = _write_pairs(headers, at)
     body = b"".join((key_data, value_data, header_data, pair_data, _TIMES[count].pack(*times)))
-    header = _HEADER.pack(
-        *(_START, len(body), _TYPE, count, _NODES_HEAD),
+    nulls = (key_nulls, value_nulls, header_nulls, pairs, pair_nulls)
+    header = _write_metadata(count, at, nulls, key_buffers + value_buffers + header_buffers + pair_buffers)
+    return header + body, google_crc32c.extend(google_crc32c.value(body), header)
+
+
+@lru_cache(maxsize=_MAX_CACHED_SHAPES)
+def _write_metadata(count: int, timestamps_at: int, nulls: tuple[int, ...], buffers: tuple[int, ...]) -> bytes:
+    key_nulls, value_nulls, header_nulls, pairs, pair_nulls = nulls
+    return _HEADER.pack(
+        *(_START, timestamps_at + 8 * count, _TYPE, count, _NODES_HEAD),
         *(count, key_nulls, count, value_nulls, count, header_nulls, pairs, 0, pairs, 0, pairs, pair_nulls, count, 0),
         _BUFFERS_HEAD,
-        *key_buffers,
-        *value_buffers,
-        *header_buffers,
-        *pair_buffers,
-        *(at, 0, at, 8 * count),
+        *buffers,
+        *(timestamps_at, 0, timestamps_at, 8 * count),
     )
-    return header + body, google_crc32c.extend(google_crc32c.value(body), header)
 
 
 @lru_cache(maxsize=256)
@@ -224,26 +230,42 @@ def read_batch(message: bytes, header_length: int, rows: int) -> Records | None:
     size = len(message) - _BODY_AT
     if header_length != _BODY_AT or size < 0 or not 0 < rows <= READ_RECORDS_MAX:
         return None
+    layout = _parse_stored_metadata(message[: ipc.VALUE_AT], message[ipc.CRC_END : _BODY_AT], size, rows)
+    if layout is None:
+        return None
+    keys, values, headers, timestamps_at = layout
+    return Records(
+        [None] * rows if keys is None else _read_binary(message, *keys),
+        _read_binary(message, *values),
+        None if headers is None else _read_headers(message, *headers),
+        _TIMES[rows].unpack_from(message, timestamps_at),
+    )
+
+
+@lru_cache(maxsize=_MAX_CACHED_SHAPES)
+def _parse_stored_metadata(before: bytes, after: bytes, size: int, rows: int) -> tuple[Any, Any, Any, int] | None:
+    """Checks the metadata around the batch header, and returns the arguments for reading each column."""
+    metadata = bytes(ipc.VALUE_DIGITS).join((before, after))
     for start, end, fixed in _FIXED:
-        if message[start:end] != fixed:
+        if metadata[start:end] != fixed:
             return None
-    numbers = _NUMBERS.unpack_from(message, ipc.ROWS_AT)
+    numbers = _NUMBERS.unpack_from(metadata, ipc.ROWS_AT)
     length, keys, key_nulls, values, value_nulls, lists, list_nulls, pairs, struct_nulls = numbers[:9]
     names, name_nulls, contents, content_nulls, timestamps, timestamp_nulls = numbers[9:_KEYS]
     if struct_nulls or name_nulls or names != pairs or contents != pairs or pairs > READ_PAIRS_MAX:
         return None
-    if _INT64.unpack_from(message, ipc.BODY_LENGTH_AT)[0] != size or timestamp_nulls or pairs < 0:
+    if _INT64.unpack_from(metadata, ipc.BODY_LENGTH_AT)[0] != size or timestamp_nulls or pairs < 0:
         raise CorruptRecord("the metadata does not match the body")
     if not rows == length == keys == values == lists == timestamps:
         raise CorruptRecord(f"it has {length} rows instead of {rows}")
     timestamps_at, timestamps_length = numbers[_TIMESTAMPS:]
     if timestamps_at < 0 or not 8 * rows <= timestamps_length <= size - timestamps_at:
         raise CorruptRecord(_BAD_BUFFER)
-    return Records(
-        [None] * rows if key_nulls == rows else _read_binary(message, size, rows, key_nulls, *numbers[_KEYS:_VALUES]),
-        _read_binary(message, size, rows, value_nulls, *numbers[_VALUES:_LISTS]),
-        None if list_nulls == rows else _read_headers(message, size, rows, list_nulls, pairs, content_nulls, numbers),
-        _TIMES[rows].unpack_from(message, _BODY_AT + timestamps_at),
+    return (
+        None if key_nulls == rows else (size, rows, key_nulls, *numbers[_KEYS:_VALUES]),
+        (size, rows, value_nulls, *numbers[_VALUES:_LISTS]),
+        None if list_nulls == rows else (size, rows, list_nulls, pairs, content_nulls, numbers),
+        _BODY_AT + timestamps_at,
     )
 
 
@@ -282,7 +304,9 @@ def _read_binary(message: bytes, size: int, count: int, nulls: int, *buffers: in
         raise CorruptRecord(_BAD_BUFFER)
     offsets = _read_offsets(message, size, count, offsets_at, offsets_length, data_length)
     data = message[_BODY_AT + data_at : _BODY_AT + data_at + data_length]
-    result: list[bytes | None] = [*map(getitem, repeat(data), map(slice, offsets, offsets[1:]))]
+    result: list[bytes | None] = (
+        [data[offsets[0] : offsets[1]]] if count == 1 else [data[start:end] for start, end in pairwise(offsets)]
+    )
     if nulls:
         valid = _read_valid(message, size, count, nulls, bits_at, bits_length)
         result = [value if is_valid else None for value, is_valid in zip(result, valid, strict=True)]
@@ -319,6 +343,23 @@ _WRITTEN_BUFFERS = slice(_WRITTEN_NODES.stop + 8, None)
 _STORED_PARTS = [part for _, _, part in _FIXED]
 
 
+class _Shape(NamedTuple):
+    """The meaning of a message's metadata.
+
+    Attributes:
+        columns: The position of the offsets and the size of the data, for the keys unless they are null and for the
+            values. It is None if the batch has headers, or some null keys or values.
+        zeros: The parts of the body that must contain only zeros, with those zeros.
+    """
+
+    template: tuple[bytes, bytes]
+    body_size: int
+    rows: int
+    null_keys: int
+    columns: list[tuple[int, int]] | None
+    zeros: list[tuple[slice, bytes]]
+
+
 def check_message(metadata: bytes, body: memoryview) -> tuple[tuple[bytes, bytes], int, Sequence[int]] | None:
     """Recognizes the output of `write_message`, which is always a valid batch of the default schema.
 
@@ -326,54 +367,67 @@ def check_message(metadata: bytes, body: memoryview) -> tuple[tuple[bytes, bytes
         The message's `ipc.metadata_template`, its number of null keys and its timestamps. None if the message is
         anything else, in which case Arrow must validate it.
     """
-    if len(metadata) != _HEADER.size:
+    shape = _parse_shape(metadata) if len(metadata) == _HEADER.size else None
+    if shape is None or shape.body_size != len(body):
         return None
+    template, size, rows, null_keys, columns, zeros = shape
+    if columns is None and not _is_reproduced(metadata + body, shape):
+        return None
+    for at, data_size in columns or ():
+        offsets = _OFFSETS[rows].unpack_from(body, at)
+        if offsets[0] or offsets[-1] != data_size or (rows > 1 and list(offsets) != sorted(offsets)):
+            return None
+    for part, expected in zeros:
+        if bytes(body[part]) != expected:
+            return None
+    return template, null_keys, _TIMES[rows].unpack_from(body, size - 8 * rows)
+
+
+@lru_cache(maxsize=_MAX_CACHED_SHAPES)
+def _parse_shape(metadata: bytes) -> _Shape | None:
+    """Returns None if the writer cannot have produced this metadata."""
     start, size, kind, rows, nodes_head, *numbers = _HEADER.unpack(metadata)
     nodes, buffers_head, buffers = numbers[: 2 * _NODES], numbers[2 * _NODES], numbers[2 * _NODES + 1 :]
-    if (start, kind, nodes_head, buffers_head, size) != (_START, _TYPE, _NODES_HEAD, _BUFFERS_HEAD, len(body)):
+    if (start, kind, nodes_head, buffers_head) != (_START, _TYPE, _NODES_HEAD, _BUFFERS_HEAD):
         return None
-    if not 0 < rows <= WRITE_RECORDS_MAX or size < 8 * rows:
+    if not 0 < rows <= WRITE_RECORDS_MAX:
         return None
     before_size, before_header, before_rows, before_nodes, before_buffers = _STORED_PARTS
-    template = (
-        before_size + _INT64.pack(size) + before_header,
-        b"".join((before_rows, _INT64.pack(rows), before_nodes, metadata[_WRITTEN_NODES], before_buffers))
-        + metadata[_WRITTEN_BUFFERS],
-    )
+    tail = (before_rows, _INT64.pack(rows), before_nodes, metadata[_WRITTEN_NODES], before_buffers)
+    template = before_size + _INT64.pack(size) + before_header, b"".join(tail) + metadata[_WRITTEN_BUFFERS]
     null_keys = nodes[1]
     if null_keys not in (0, rows) or nodes != [rows, null_keys, rows, 0, rows, rows, 0, 0, 0, 0, 0, 0, rows, 0]:
-        # The batch has headers, or some null keys or values. It is valid if encoding its records reproduces it.
-        try:
-            records = read_batch(bytes(ipc.VALUE_DIGITS).join(template) + body, _BODY_AT, rows)
-        except CorruptRecord:
-            return None
-        if records is None:
-            return None
-        keys = None if null_keys == rows else records.keys
-        headers = records.headers and [pairs or None for pairs in records.headers]
-        if write_message(keys, records.values, headers, records.times)[0] != metadata + body:
-            return None
-        return template, null_keys, records.times
+        return _Shape(template, size, rows, null_keys, None, [])
 
-    # Only the offsets and the sizes vary. All other bytes are either data or zeros.
-    length = 4 * rows + 4
-    _, expected, zeros, at = _write_nulls(rows, 0) if null_keys else (0, (), b"", 0)
-    if body[:at] != zeros:
-        return None
+    # The sizes of the keys and the values determine all positions.
+    length, bits, columns = 4 * rows + 4, (rows + 7) // 8, []
+    _, expected, key_zeros, at = _write_nulls(rows, 0) if null_keys else (0, (), b"", 0)
     for data_size in (buffers[11],) if null_keys else (buffers[5], buffers[11]):
-        if at + length > size:
+        if data_size < 0:
             return None
-        offsets = _OFFSETS[rows].unpack_from(body, at)
-        if offsets[0] or offsets[-1] != data_size or list(offsets) != sorted(offsets):
-            return None
+        columns.append((at, data_size))
         data_at = at + (length + 7 & ~7)
         expected += (at, 0, at, length, data_at, data_size)
         at = data_at + (data_size + 7 & ~7)
-    bits = (rows + 7) // 8
     lists_at = at + (bits + 7 & ~7)
     end = lists_at + (length + 7 & ~7)
     expected += (at, bits, lists_at, length, end, 0)
     expected += (end, 0, end, 4, end + 8, 0, end + 8, 0, end + 8, 4, end + 16, 0, end + 16, 0, end + 16, 8 * rows)
-    if tuple(buffers) != expected or size != end + 16 + 8 * rows or body[at : end + 16] != bytes(end + 16 - at):
+    if tuple(buffers) != expected or size != end + 16 + 8 * rows:
         return None
-    return template, null_keys, _TIMES[rows].unpack_from(body, end + 16)
+    zeros = [(slice(at, end + 16), bytes(end + 16 - at))] + [(slice(len(key_zeros)), key_zeros)] * bool(null_keys)
+    return _Shape(template, size, rows, null_keys, columns, zeros)
+
+
+def _is_reproduced(message: bytes, shape: _Shape) -> bool:
+    """Returns whether decoding a message and encoding its records again gives the same bytes."""
+    try:
+        stored = bytes(ipc.VALUE_DIGITS).join(shape.template) + message[_HEADER.size :]
+        records = read_batch(stored, _BODY_AT, shape.rows)
+    except CorruptRecord:
+        return False
+    if records is None:
+        return False
+    keys = None if shape.null_keys == shape.rows else records.keys
+    headers = records.headers and [pairs or None for pairs in records.headers]
+    return write_message(keys, records.values, headers, records.times)[0] == message
