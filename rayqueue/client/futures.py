@@ -10,6 +10,7 @@ import asyncio
 import math
 import threading
 import time
+from abc import abstractmethod
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -76,9 +77,9 @@ def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
 class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
     """The behavior that all producer futures share."""
 
+    @abstractmethod
     def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
         """Returns a topic batch and a row number for which the future still waits, or None if it is done."""
-        raise NotImplementedError
 
     def done(self) -> bool:
         """Returns whether all records of this future have been acknowledged or have failed."""

@@ -429,5 +429,5 @@ def _is_reproduced(message: bytes, shape: _Shape) -> bool:
     if records is None:
         return False
     keys = None if shape.null_keys == shape.rows else records.keys
-    headers = records.headers and [pairs or None for pairs in records.headers]
+    headers = None if records.headers is None else [pairs or None for pairs in records.headers]
     return write_message(keys, records.values, headers, records.times)[0] == message
