@@ -141,6 +141,8 @@ def run(world: World, deck: Deck, seconds: float, rounds: int | None, say: Calla
 
 def _may_overlap(fault: str, others: Sequence[str]) -> bool:
     """Two faults at a time, but none beside one that is meant to be survived alone."""
+    if fault and "kill-everything" in others:
+        return False  # The new fault would have no target. Killing everything during another fault is allowed.
     faults = [one for one in (fault, *others) if one]
     return len(faults) < 2 or (len(faults) <= OVERLAPPING and not ALONE & set(faults))
 
