@@ -278,7 +278,7 @@ class Producer(BaseProducer[BlockingDriver]):
         This method does not raise delivery errors. Check the futures, or use `on_delivery`.
 
         You can call it in a delivery callback, where it does not wait for other callbacks, and in a signal handler. If
-        the handler has interrupted the producer while it was sending, the call starts the flush and returns at once.
+        the handler has interrupted the producer while it was sending, the call starts the flush without waiting.
 
         Args:
             timeout: The maximum time to wait, in seconds. With `None` or a negative value, the call waits until every
