@@ -365,7 +365,7 @@ class Consumer:
 
     def __aiter__(self) -> AsyncIterator[Message]:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
-        return self._iterate(self._core.fetcher.take_message, self._stop_at)
+        return _Iteration(self, self._core.fetcher.take_message, self._stop_at)
 
     def iter_batches(
         self,
@@ -376,26 +376,11 @@ class Consumer:
     ) -> AsyncIterator[Any]:
         """Yields non-empty tables or DataFrames for `async for`. See `rayqueue.Consumer.iter_batches`."""
         take, convert = self._core.table_taker(max_records, columns), parse_format(format)
-        return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
+        return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     def wakeup(self) -> None:
         """Makes the current or the next call that waits for records raise `Wakeup`. Any thread may call it."""
         self._core.wakeup()
-
-    async def _iterate(
-        self, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
-    ) -> AsyncIterator[T]:
-        self._core.check_open()
-        token = object()
-        try:
-            if stop_at is not None:
-                await self._run(self._core.set_ends, stop_at, token)
-            while not self._core.closing:
-                if (result := await self._read(take, None, stop_at is not None, convert)) is None:
-                    return
-                yield result
-        finally:
-            self._driver.submit(self._core.clear_ends(token))
 
     async def _read(
         self,
@@ -609,6 +594,45 @@ class Consumer:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
+
+
+class _Iteration(AsyncIterator[T]):
+    """One loop over a consumer. Unlike an asynchronous generator, it continues after a step has been cancelled."""
+
+    def __init__(
+        self, consumer: Consumer, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
+    ) -> None:
+        self._consumer = consumer
+        self._take = take
+        self._stop_at = stop_at
+        self._convert = convert
+        self._token = object()
+        self._started = self._finished = False
+
+    async def __anext__(self) -> T:
+        consumer, bounded = self._consumer, self._stop_at is not None
+        if not self._started:
+            consumer._core.check_open()
+            if bounded:
+                await consumer._run(consumer._core.set_ends, self._stop_at, self._token)
+            self._started = True
+        is_open = not (self._finished or consumer._core.closing)
+        if is_open and (result := await consumer._read(self._take, None, bounded, self._convert)) is not None:
+            return result
+        self._finish()
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """Ends the iteration, as for an asynchronous generator."""
+        self._finish()
+
+    def _finish(self) -> None:
+        if not self._finished and self._stop_at is not None:
+            self._consumer._driver.submit(self._consumer._core.clear_ends(self._token))
+        self._started = self._finished = True
+
+    def __del__(self) -> None:
+        self._finish()
 
 
 class _LoopCallbacks:

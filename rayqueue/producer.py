@@ -205,7 +205,7 @@ class Producer(BaseProducer[BlockingDriver]):
         with driver.lock:
             context = FutureContext(callbacks, driver.check_can_wait)
             core = ProducerCore(self._config, driver.metadata, driver.lock, context, identity=self._identity)
-        driver.manage(self, core.close_abandoned)
+        driver.manage(self, core.close_abandoned, core.flush_at_exit)
         driver.on_fork(core.topics.clear)  # `produce` checks for a fork when it does not find its topic.
         self._core, self._topics, self._future_type = core, core.topics, RecordFuture
         self._driver = driver

@@ -92,7 +92,7 @@ class SocketTransport:
         self._open = False
         self._unsent: deque[Buffer] = deque()
         self._socket_ready: Future[None] = Future()
-        driver.transports.add(self)
+        driver.add(self)
         self._connecting = driver.scheduler.spawn(self._connect())
 
     # Connecting
@@ -323,6 +323,8 @@ class Driver(ABC):
         self._tls_context: Future[ssl.SSLContext] | None = None
         self._close_abandoned: Callable[[], Operation[Any]] | None = None
         self._abandoned = False
+        self.flush_at_exit: Callable[[], Operation[Any]] | None = None
+        self._has_connected = False
         self._fork_callbacks: list[Callable[[], object]] = []
         self._finalizer: weakref.finalize[Any, Any] | None = None
 
@@ -345,6 +347,16 @@ class Driver(ABC):
     def add_foreground(self, transport: SocketTransport) -> bool:
         """Returns whether the caller's thread now reads the transport."""
         return False
+
+    def add(self, transport: SocketTransport) -> None:
+        """Registers a new transport."""
+        self.transports.add(transport)
+        if self.flush_at_exit is not None and not self._has_connected:
+            # Exit handlers run in reverse order. If this process has started Ray, it has done so by now, and Ray's
+            # handler would otherwise stop the cluster before the flush.
+            self._has_connected = True
+            atexit.unregister(_flush_all)
+            atexit.register(_flush_all)
 
     def remove(self, transport: SocketTransport) -> None:
         """Forgets a transport that is closing."""
@@ -372,13 +384,21 @@ class Driver(ABC):
             self._tls_context = self.run_blocking(partial(load_tls_context, self.network.security))
         return await self._tls_context
 
-    def manage(self, owner: object, close_abandoned: Callable[[], Operation[Any]] | None = None) -> None:
+    def manage(
+        self,
+        owner: object,
+        close_abandoned: Callable[[], Operation[Any]] | None = None,
+        flush_at_exit: Callable[[], Operation[Any]] | None = None,
+    ) -> None:
         """Closes the client if its public object is garbage collected or is still open when the process exits.
 
         Args:
             owner: The public object. The client's core must not refer to it.
             close_abandoned: Returns the operation that finishes the client's work before the driver stops.
+            flush_at_exit: Returns an operation that runs earlier during the exit, while a local cluster is still up.
+                It must end within `request.timeout.ms`.
         """
+        self.flush_at_exit = flush_at_exit
         self._close_abandoned = close_abandoned
         self._finalizer = weakref.finalize(owner, self.abandon)
         self._finalizer.atexit = False
@@ -1014,9 +1034,26 @@ _drivers: weakref.WeakKeyDictionary[Driver, None] = weakref.WeakKeyDictionary()
 _child_exit_registered_in = 0
 
 
+def _open_drivers() -> list[Driver]:
+    return [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
+
+
+def _flush_all() -> None:
+    """Delivers the buffered records when the process exits. The clients stay open for later exit handlers."""
+    flushes = []
+    for driver in _open_drivers():
+        if driver.flush_at_exit is not None and not driver.scheduler.stopped:
+            outcomes: queue.SimpleQueue[object] = queue.SimpleQueue()
+            driver.start(driver.flush_at_exit(), outcomes.put)
+            flushes.append((outcomes, driver.network.request_timeout + TIMEOUT_MARGIN_S))
+    for outcomes, timeout in flushes:
+        with contextlib.suppress(queue.Empty):  # The client has stopped meanwhile, and has logged what it lost.
+            outcomes.get(timeout=timeout)
+
+
 def _close_all() -> None:
     """Closes the clients that are still open when the process exits."""
-    drivers = [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
+    drivers = _open_drivers()
     for driver in drivers:
         driver.abandon()
     for driver in drivers:

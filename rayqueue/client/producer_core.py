@@ -385,6 +385,11 @@ class ProducerCore:
             self._scheduler.stop()
         return self._aborted_records
 
+    async def flush_at_exit(self) -> None:
+        """Flushes when the process exits. After a timeout, it closes the producer so that the exit waits only once."""
+        if await self.flush(self._config.request_timeout_ms / 1000):
+            await self.close(0)
+
     async def close_abandoned(self) -> None:
         """Closes a producer that was garbage collected or is still open when the process exits."""
         await self.close(self._config.request_timeout_ms / 1000)

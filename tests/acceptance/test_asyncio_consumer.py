@@ -230,3 +230,14 @@ async def test_clients_start_no_thread_of_their_own(env: Env, group):
         await admin.describe_group(group)
         started = [thread.name for thread in set(threading.enumerate()) - before]
     assert [name for name in started if not name.startswith("asyncio") and "disk" not in name] == []
+
+
+@on_event_loop
+async def test_iteration_continues_after_a_step_has_timed_out(env: Env):
+    topic = env.topic()
+    async with consumer_of(env, topic) as consumer:
+        messages = aiter(consumer)
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(anext(messages), 0.05)
+        await asyncio.to_thread(env.fill, topic, 1)
+        assert numbers([await anext(messages)]) == [0]

@@ -54,6 +54,21 @@ def test_unclosed_producer_delivers_before_its_process_exits(env: Env, call):
     assert env.read_numbers(topic) == list(range(1000))
 
 
+EXIT_HANDLER = """
+import atexit
+unclosed = producer(linger_ms=100_000)
+# Ray registers such a handler, which stops a cluster that this process has started.
+atexit.register(lambda: (print(len(unclosed)), unclosed.produce(topic, b"1")))
+unclosed.produce(topic, b"0")
+"""
+
+
+def test_exit_flushes_before_earlier_exit_handlers_and_closes_after_them(env: Env):
+    topic = env.topic()
+    assert run_script(env, topic, EXIT_HANDLER).stdout.split() == ["0"]
+    assert env.read_numbers(topic) == [0, 1]
+
+
 EXIT_WITHOUT_A_LEADER = """
 unclosed = producer(request_timeout_ms=300)
 for _ in range(37):
