@@ -652,9 +652,6 @@ class _LoopCallbacks:
         else:
             loop.call_soon(self._run, callback)
 
-    def stop(self) -> None:
-        pass
-
     @staticmethod
     def _run(callback: Callable[[], object]) -> None:
         try:

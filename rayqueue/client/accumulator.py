@@ -100,9 +100,6 @@ class CallbackExecutor(Protocol):
     def submit(self, callback: Callable[[], object]) -> None:
         """Queues a callback. The executor logs an exception that it raises."""
 
-    def stop(self) -> None:
-        """Releases the executor's resources after the queued callbacks have run."""
-
 
 class ProducerTopic:
     """A topic's schema, settings and buffered records.

@@ -44,15 +44,9 @@ from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection, NetworkClient, Security
 from rayqueue.client.scheduler import MAX_DELAY_S, Future, Operation, Scheduler, Task
 from rayqueue.config.clients import CommonConfig
-from rayqueue.errors import (
-    AuthenticationError,
-    BrokerNotAvailable,
-    ClientClosed,
-    ConfigError,
-    RayQueueError,
-    RequestTimeout,
-)
+from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.net import framing
+from rayqueue.net.connection import untrusted_certificate
 from rayqueue.net.framing import Buffer
 
 log = logging.getLogger("rayqueue.client")
@@ -105,12 +99,7 @@ class SocketTransport:
             if context is not None:
                 await self._start_tls(context)
         except ssl.SSLCertVerificationError as error:
-            untrusted = AuthenticationError(
-                f"Failed to verify the certificate of {connection.address}: {error.verify_message.rstrip('.')}. Check "
-                "ssl.ca.location and the names in the certificate."
-            )
-            untrusted.__cause__ = error
-            self._fail(untrusted)
+            self._fail(untrusted_certificate(connection.address, error))
         except RayQueueError as error:
             self._fail(error)
         except (OSError, UnicodeError) as error:

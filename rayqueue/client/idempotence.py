@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-SEQUENCE_MODULUS = 1 << 31
+from rayqueue.protocol.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
+
 MAX_EPOCH = (1 << 15) - 1
-NO_PRODUCER_ID = -1
 NO_SEQUENCE = -1
 
 
@@ -78,7 +78,7 @@ class SequenceState:
 
     Attributes:
         batches: The batches that have no outcome yet, in order.
-        producer_id: The producer id, or `NO_PRODUCER_ID` if the partition needs one or is not idempotent.
+        producer_id: The producer id, or `NO_PRODUCER` if the partition needs one or is not idempotent.
         retired_id: The last producer id whose epochs the partition has used up.
         epoch: The producer epoch of all numbered batches.
     """
@@ -86,8 +86,8 @@ class SequenceState:
     def __init__(self, idempotent: bool, window: int) -> None:
         self.batches: list[ProducerBatch] = []
         self.idempotent = idempotent
-        self.producer_id = NO_PRODUCER_ID
-        self.retired_id = NO_PRODUCER_ID
+        self.producer_id = NO_PRODUCER
+        self.retired_id = NO_PRODUCER
         self.epoch = -1
         self._window = window
         self._next_number = 0
@@ -111,7 +111,7 @@ class SequenceState:
         batches = self.batches
         if self._draining and all(batch.sequence == NO_SEQUENCE for batch in batches):
             self._bump_epoch()
-        if self.idempotent and self.producer_id == NO_PRODUCER_ID:
+        if self.idempotent and self.producer_id == NO_PRODUCER:
             return None
         if not self._acknowledged and any(batch.request is not None for batch in batches):
             return None
@@ -136,7 +136,7 @@ class SequenceState:
 
     def _bump_epoch(self) -> None:
         if self._fenced or self.epoch >= MAX_EPOCH:
-            self.retired_id, self.producer_id = self.producer_id, NO_PRODUCER_ID
+            self.retired_id, self.producer_id = self.producer_id, NO_PRODUCER
         else:
             self.epoch += 1
         self._next_sequence = 0

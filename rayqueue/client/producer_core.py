@@ -412,7 +412,6 @@ class ProducerCore:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
         task = self._scheduler.start(self._scheduler.wait(Future(), None))
         task.add_done_callback(self._abort)
-        task.add_done_callback(self.context.callbacks.stop)
 
 
 def _call_partitioner(topic: ProducerTopic, key: Any) -> int:

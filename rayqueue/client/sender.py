@@ -16,7 +16,7 @@ from itertools import islice
 import msgspec
 
 from rayqueue.client.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
-from rayqueue.client.idempotence import NO_PRODUCER_ID, NO_SEQUENCE, FixedIdentity, ProducerBatch
+from rayqueue.client.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection
 from rayqueue.client.scheduler import Task, Timer
@@ -35,6 +35,7 @@ from rayqueue.errors import (
 from rayqueue.net.framing import Buffer, check_version
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.batch_header import NO_PRODUCER
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
@@ -114,7 +115,7 @@ class Sender:
         self._accumulator = accumulator
         self._identity = identity
         self._linger = config.linger_ms / 1000
-        self._producer_id, self._producer_epoch = NO_PRODUCER_ID, 0
+        self._producer_id, self._producer_epoch = NO_PRODUCER, 0
         self._producer_id_task: Task[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
         self._windows: dict[Connection, int] = {}  # The number of further requests that each connection accepts.
@@ -130,7 +131,7 @@ class Sender:
     async def add_topic(self, name: str) -> None:
         """Fetches the metadata of a topic, and a producer id if necessary, so that the topic can accept records."""
         info = await self._metadata.topic(name, auto_create=True)
-        if self._config.enable_idempotence and self._identity is None and self._producer_id == NO_PRODUCER_ID:
+        if self._config.enable_idempotence and self._identity is None and self._producer_id == NO_PRODUCER:
             await self._request_producer_id()
         topic = ProducerTopic(info, self._config, self._network.random)
         self._update_topic(topic, info)
@@ -305,7 +306,7 @@ class Sender:
     def _prepare(self, queue: PartitionQueue, now: float) -> None:
         """Requests the producer id, the leader or the connection that a partition lacks."""
         state = queue.sequence
-        if state.idempotent and state.producer_id == NO_PRODUCER_ID:
+        if state.idempotent and state.producer_id == NO_PRODUCER:
             if state.retired_id != self._producer_id:
                 state.set_producer_id(self._producer_id, self._producer_epoch)
                 self.request_run()
@@ -432,7 +433,7 @@ class Sender:
                     self._fail(queue.slices[0].batch, _encoding_error(queue.topic, error))
                     continue
                 if encoded is None:
-                    if state.idempotent and state.producer_id == NO_PRODUCER_ID:
+                    if state.idempotent and state.producer_id == NO_PRODUCER:
                         self.request_run()
                     else:
                         del ready[queue]  # The outcome of an earlier batch makes the partition ready again.

@@ -14,9 +14,10 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.accumulator import ProducerTopic
-from rayqueue.client.idempotence import SEQUENCE_MODULUS, FixedIdentity
+from rayqueue.client.idempotence import FixedIdentity
 from rayqueue.client.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
 from rayqueue.errors import RecordTooLarge
+from rayqueue.protocol.batch_header import SEQUENCE_MODULUS
 from rayqueue.protocol.murmur2 import partition_of
 
 # A large task uses all partitions, and a small task uses only one. That matters because a leader keeps a few hundred

@@ -343,6 +343,16 @@ class ClientConnection(Connection):
         super().connection_lost(exc)
 
 
+def untrusted_certificate(address: str, cause: ssl.SSLCertVerificationError) -> AuthenticationError:
+    """Returns the error for a server whose TLS certificate failed verification."""
+    error = AuthenticationError(
+        f"Failed to verify the certificate of {address}: {cause.verify_message.rstrip('.')}. Check ssl.ca.location and "
+        "the names in the certificate."
+    )
+    error.__cause__ = cause
+    return error
+
+
 class Connector:
     """Opens the connections of one process to other members of its cluster.
 
@@ -396,10 +406,7 @@ class Connector:
         except asyncio.TimeoutError:
             raise RequestTimeout(f"Failed to connect to {address} in {timeout_s:.3g} s.") from None
         except ssl.SSLCertVerificationError as error:
-            raise AuthenticationError(
-                f"Failed to verify the certificate of {address}: {error.verify_message} Check ssl.ca.location and the "
-                "names in the certificate."
-            ) from error
+            raise untrusted_certificate(address, error) from error
         except OSError as error:
             raise BrokerNotAvailable(f"Failed to connect to {address}: {error}") from error
         request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)

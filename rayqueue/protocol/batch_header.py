@@ -27,6 +27,7 @@ from rayqueue.errors import CorruptRecord
 
 NO_PRODUCER = -1
 NO_TIMESTAMP = -1
+SEQUENCE_MODULUS = 1 << 31  # Sequence numbers wrap around to 0 at this value.
 
 # The bits of BatchHeader.attributes. Bits 0 to 6 have the same meaning as in Kafka.
 COMPRESSION_MASK = 0x07

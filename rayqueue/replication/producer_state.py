@@ -8,9 +8,8 @@ from __future__ import annotations
 import msgspec
 
 from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
-from rayqueue.protocol.batch_header import NO_PRODUCER, BatchHeader
+from rayqueue.protocol.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
 
-SEQUENCE_MODULUS = 1 << 31
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
 
 

@@ -37,7 +37,7 @@ with InProcessCluster(sys.argv[1]) as cluster:
     sys.stdin.read()
 """
 
-# Each call is made on a consumer of its own. Reads must return nothing, and lookups must raise a retriable error.
+# Each call uses a new consumer. Reads must return nothing, and lookups must raise a retriable error.
 READS = {
     "poll": lambda consumer: consumer.poll(SHORT_S),
     "consume": lambda consumer: consumer.consume(timeout=SHORT_S),

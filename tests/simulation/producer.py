@@ -215,9 +215,6 @@ class SimulatedProducer(BaseProducer[Any]):
     def submit(self, callback: Callable[[], object]) -> None:
         self._callbacks.append(callback)
 
-    def stop(self) -> None:
-        pass
-
     def process(self, event: Callable[[], object] = lambda: None) -> None:
         """Handles an event and the scheduler's work, as a driver does."""
         scheduler = self.scheduler
