@@ -32,13 +32,11 @@ if TYPE_CHECKING:
     from rayqueue.consumer import Consumer, OffsetAndTimestamp
     from rayqueue.data.datasink import write_topic
     from rayqueue.data.datasource import read_topic
-    from rayqueue.data.from_parquet import TopicLoad, from_parquet
-    from rayqueue.data.positions import topic_range
+    from rayqueue.data.parquet import TopicArchive, TopicLoad, from_parquet, to_parquet
     from rayqueue.data.stream import stream_topic
-    from rayqueue.data.to_parquet import TopicArchive, to_parquet
-    from rayqueue.data.topic_range import TopicRange
-    from rayqueue.data.train_iterator import train_iterator
-    from rayqueue.data.written import TopicWrite, written_by
+    from rayqueue.data.topic_range import TopicRange, topic_range
+    from rayqueue.data.train import train_iterator
+    from rayqueue.data.writer import TopicWrite, written_by
     from rayqueue.message import Message
     from rayqueue.producer import Producer
 
@@ -87,22 +85,22 @@ _LAZY = {
     "NewTopic": "rayqueue.admin",
     "OffsetAndTimestamp": "rayqueue.consumer",
     "Producer": "rayqueue.producer",
-    "TopicArchive": "rayqueue.data.to_parquet",
-    "TopicLoad": "rayqueue.data.from_parquet",
+    "TopicArchive": "rayqueue.data.parquet",
+    "TopicLoad": "rayqueue.data.parquet",
     "TopicRange": "rayqueue.data.topic_range",
-    "TopicWrite": "rayqueue.data.written",
+    "TopicWrite": "rayqueue.data.writer",
     "connect": "rayqueue.cluster",
-    "from_parquet": "rayqueue.data.from_parquet",
+    "from_parquet": "rayqueue.data.parquet",
     "read_topic": "rayqueue.data.datasource",
     "shutdown": "rayqueue.cluster",
     "start": "rayqueue.cluster",
     "status": "rayqueue.cluster",
     "stream_topic": "rayqueue.data.stream",
-    "to_parquet": "rayqueue.data.to_parquet",
-    "topic_range": "rayqueue.data.positions",
-    "train_iterator": "rayqueue.data.train_iterator",
+    "to_parquet": "rayqueue.data.parquet",
+    "topic_range": "rayqueue.data.topic_range",
+    "train_iterator": "rayqueue.data.train",
     "write_topic": "rayqueue.data.datasink",
-    "written_by": "rayqueue.data.written",
+    "written_by": "rayqueue.data.writer",
 }
 
 

@@ -17,7 +17,7 @@ from rayqueue.protocol.controller import Endpoint, TopicInfo
 T = TypeVar("T")
 
 # Settings that every kind of client accepts, by attribute name.
-Connection = dict[str, Any]
+ConnectionSettings = dict[str, Any]
 
 
 class MetadataClient:
@@ -66,7 +66,7 @@ class MetadataClient:
 
 
 @contextmanager
-def connected(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Connection]]:
+def connect(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, ConnectionSettings]]:
     """Yields a client for lookups, and the settings with which a client in any process reaches the same cluster.
 
     The settings contain the result of the discovery through Ray, so that tasks do not repeat it.

@@ -1,25 +1,23 @@
-"""`write_topic`: a dataset into a topic, each row once, whatever is retried."""
+"""`write_topic`, and the Ray Data datasink that implements it."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import tee
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from ray.data import DataContext, Dataset, Datasink
-from ray.data.block import BlockAccessor
+from ray.data.block import Block, BlockAccessor
 
 from rayqueue.client.accumulator import ProducerTopic
+from rayqueue.client.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.config.clients import ProducerConfig
-from rayqueue.data.connection import connected
-from rayqueue.data.python_columns import typed_again
-from rayqueue.data.routing import STRIPE_ROWS
-from rayqueue.data.write_ids import producers_of, task_producer
-from rayqueue.data.writing import WriteTarget, write_rows
-from rayqueue.data.written import TopicWrite, find_written
-from rayqueue.errors import ConfigError, RayQueueError, WriteFailed
+from rayqueue.data.connection import connect
+from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
+from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
@@ -27,10 +25,12 @@ from rayqueue.protocol.schemas import deserialize_schema
 
 if TYPE_CHECKING:
     from ray.data._internal.execution.interfaces import TaskContext
-    from ray.data.block import Block
     from ray.data.datasource.datasink import WriteResult
 
 log = logging.getLogger("rayqueue.data")
+
+# A float64 cannot represent all integers from this magnitude on.
+_FLOAT_INTEGER_LIMIT = 2.0**53
 
 
 def write_topic(
@@ -78,102 +78,138 @@ def write_topic(
             "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
             "lineage reconstruction for this job."
         )
-    with connected(settings) as (client, connection):
+    with connect(settings) as (client, connection):
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config)
-        _check_schema(dataset.schema(fetch_if_missing=False), info, target)
+        _check_schema(dataset, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
         sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)
         log.info("Started write %d to topic %s", write_id, topic)
         try:
             dataset.write_datasink(sink, ray_remote_args=ray_remote_args, concurrency=concurrency)
-            return TopicWrite(write_id, sink.records, find_written(client, info, producers_of(write_id), starts))
+            return TopicWrite(write_id, sink.records, find_written(client, info, write_id, starts))
         except Exception as error:
-            failed = WriteFailed(
-                f"Write {write_id} to topic {topic!r} failed: {_cause(error)}. To find the records that were written, "
-                f"call rayqueue.written_by({topic!r}, {write_id})."
+            failure = WriteFailed(
+                f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. To find the records that were "
+                f"written, call rayqueue.written_by({topic!r}, {write_id})."
             )
-            failed.write_id = write_id
-            raise failed from error
+            failure.write_id = write_id
+            raise failure from error
 
 
-def _check_schema(schema: Any, info: TopicInfo, target: WriteTarget) -> None:
-    """Refuses a schema that does not fit. One that is not known before the dataset is computed, or not Arrow's, is left
-    to the tasks. (What Ray Data gives to `Datasink.on_write_start` is the schema of another stage, where it runs the
-    write and what comes before it as one.)
+def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> None:
+    """Raises `SchemaMismatch` if the dataset's Arrow schema is known in advance and does not match the topic.
 
-    Raises:
-        SchemaMismatch: names the column, and both types.
+    `Datasink.on_write_start` cannot do this. If Ray Data fuses the write with earlier operators, that method receives
+    the schema of their input.
     """
-    schema = getattr(schema, "base_schema", schema)
+    schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
     if isinstance(schema, pa.Schema) and schema.names:
         topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-        topic.convert_table(typed_again(schema.empty_table(), topic.schema), target.key_column)
+        topic.convert_table(_restore_types(schema.empty_table(), topic.schema), target.key_column)
 
 
-def _cause(error: BaseException) -> str:
-    """Our own error behind those of Ray, if there is one: their text is a traceback, which Python prints anyway."""
-    text = f"see the {type(error).__name__} that caused this"
-    behind: BaseException | None = error
-    while behind is not None:
-        if isinstance(behind, RayQueueError):
-            text = f"{type(behind).__name__}: {behind}"
-        behind = getattr(behind, "cause", None) or behind.__cause__
-    return text
+def _describe_cause(error: BaseException) -> str:
+    """Returns the message of the innermost rayqueue error. The messages of Ray's errors are whole tracebacks."""
+    description = f"see the {type(error).__name__} that caused this"
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, RayQueueError):
+            description = f"{type(cause).__name__}: {cause}"
+        cause = getattr(cause, "cause", None) or cause.__cause__
+    return description
 
 
 class TopicDatasink(Datasink[int]):
-    """The job of one `write_topic` call, for Ray Data.
+    """The datasink for one call of `write_topic`.
 
     Args:
-        schema: the topic's log schema.
+        target: The topic.
+        schema: The topic's log schema.
+        write_id: The id of the write.
 
     Attributes:
-        records: how many were written, once all are.
+        records: The number of records, once the write is complete.
     """
 
     def __init__(self, target: WriteTarget, schema: pa.Schema, write_id: int) -> None:
-        self._target, self._schema = target, schema
+        self._target = target
+        self._schema = schema
         self._write_id = write_id
         self.records = 0
 
     def get_name(self) -> str:
-        """What Ray Data calls it."""
         return f"topic {self._target.topic}"
 
     def write(self, blocks: Iterable[Block], ctx: TaskContext) -> int:
-        """Writes a task's rows; how many there are."""
-        task = ctx.task_idx
-        return write_rows(self._target, task_producer(self._write_id, task), Replayed(blocks, self._schema)).rows
+        """Writes the rows of one task, and returns their number."""
+
+        def tables() -> Iterator[pa.Table]:
+            # Each attempt of the writer starts at the first block. Keeping the blocks costs no memory, because Ray
+            # Data also keeps them until the task ends.
+            nonlocal blocks
+            blocks, current = tee(blocks)
+            for block in map(BlockAccessor.for_block, current):
+                if not block.num_rows():  # An empty block may have other columns.
+                    continue
+                table = block.to_arrow()
+                # Slicing lets the writer send the first rows while it converts the next ones.
+                for start in range(0, table.num_rows, STRIPE_ROWS):
+                    yield _restore_types(table.slice(start, STRIPE_ROWS), self._schema)
+
+        with RowWriter(self._target) as writer:
+            return writer.write(task_producer_id(self._write_id, ctx.task_idx), tables).rows
 
     def on_write_complete(self, write_result: WriteResult[int]) -> None:
-        """Counts what the tasks say."""
-        self.records = sum(map(int, write_result.write_returns))  # pandas made them NumPy's
+        self.records = sum(map(int, write_result.write_returns))  # Ray Data returns NumPy integers.
 
 
-class Replayed:
-    """A task's blocks as tables, as often as they are asked for. Ray Data keeps the blocks until the task is over, so
-    this costs no memory. Those without rows are left out: they may have other columns, or none.
+def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Reverses the changes that Ray Data makes to columns when it passes them to a function as rows or NumPy arrays.
+
+    Timestamps lose their time zone and are in UTC. Integers with nulls become floats with NaN. Maps become lists of
+    lists, or pickled objects if their keys and values differ in type. This function unpickles those objects, so the
+    table must come from the caller's own job.
 
     Args:
-        schema: the topic's log schema.
+        table: A block of the dataset.
+        schema: The topic's log schema.
+
+    Raises:
+        SchemaMismatch: A value does not fit its column.
     """
+    for index, name in enumerate(table.column_names):
+        column = table.column(index)
+        target = schema.field(name).type if name in schema.names else column.type
+        if _has_time_zone(target) and pa.types.is_timestamp(column.type) and not _has_time_zone(column.type):
+            table = table.set_column(index, name, column.cast(pa.timestamp(column.type.unit, "UTC")))
+        elif pa.types.is_integer(target) and pa.types.is_floating(column.type):
+            table = table.set_column(index, name, _nan_to_null(column, name))
+        elif _is_pickled(column.type) or (pa.types.is_map(target) and pa.types.is_list(column.type)):
+            try:
+                table = table.set_column(index, name, exact_array(column.to_pylist(), target))
+            except CONVERSION_ERRORS as error:
+                raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {target}: {error}") from error
+    return table
 
-    def __init__(self, blocks: Iterable[Block], schema: pa.Schema) -> None:
-        self._left = map(BlockAccessor.for_block, blocks)
-        self._schema = schema
-        self._seen: list[BlockAccessor] = []
 
-    def __call__(self) -> Iterator[pa.Table]:
-        """All of them, from the first on, in slices: the first are on their way while the next are made fit."""
-        for block in chain(list(self._seen), self._next()):
-            table = block.to_arrow()
-            for start in range(0, table.num_rows, STRIPE_ROWS):
-                yield typed_again(table.slice(start, STRIPE_ROWS), self._schema)
+def _nan_to_null(column: pa.ChunkedArray, name: str) -> pa.ChunkedArray:
+    is_nan = pc.is_nan(column)
+    if not pc.any(is_nan).as_py():
+        return column
+    column = pc.if_else(is_nan, None, column)
+    if pc.any(pc.greater_equal(pc.abs(column), _FLOAT_INTEGER_LIMIT)).as_py():
+        raise SchemaMismatch(
+            f"Column {name!r} contains nulls and integers above 2**53, which NumPy has rounded. Use "
+            "batch_format='pyarrow' in the transformations before write_topic."
+        )
+    return column
 
-    def _next(self) -> Iterator[BlockAccessor]:
-        for block in self._left:
-            if block.num_rows():
-                self._seen.append(block)
-                yield block
+
+def _is_pickled(kind: pa.DataType) -> bool:
+    return isinstance(kind, pa.ExtensionType) and kind.extension_name == "ray.data.arrow_pickled_object"
+
+
+def _has_time_zone(kind: pa.DataType) -> bool:
+    return pa.types.is_timestamp(kind) and kind.tz is not None

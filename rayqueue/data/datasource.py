@@ -1,39 +1,63 @@
-"""Topics as Ray Data sources: `read_topic`, and the `Datasource` behind it."""
+"""`read_topic`, and the Ray Data datasource that implements it.
+
+The driver plans a read in three steps. It asks the leaders for the sizes and batch boundaries of the range. It assigns
+the intervals to nodes that have a replica. It then splits each node's intervals into tasks of about equal size. Splits
+are at batch boundaries, so that no batch is read twice.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import ray
 import ray.data
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.client.arguments import column_names
-from rayqueue.client.tables import TopicLayout
+from rayqueue.client.metadata import PartitionQuery
+from rayqueue.client.partitioner import Int64Array
+from rayqueue.client.tables import COMPUTED_COLUMNS, TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
-from rayqueue.data.blocks import even, rows_of
-from rayqueue.data.columns import dataset_schema, row_bytes
-from rayqueue.data.connection import Connection, MetadataClient, connected
-from rayqueue.data.measuring import measure
-from rayqueue.data.placement import ANYWHERE, place, replica_nodes
-from rayqueue.data.positions import Positions, resolve
-from rayqueue.data.reading import OnMissing, check_on_missing, check_same_topic, read_range
-from rayqueue.data.splitting import Measured, Part, parts_of, split
-from rayqueue.data.topic_range import TopicRange
-from rayqueue.errors import ConfigError
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.reader import RangeReader
+from rayqueue.data.topic_range import (
+    OnMissing,
+    Positions,
+    Slice,
+    TopicRange,
+    Watermarks,
+    check_available,
+    resolve_range,
+)
+from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
+from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
-# They differ from version to version.
-READ_ARGUMENTS = frozenset(inspect.signature(ray.data.read_datasource).parameters) - {"datasource", "read_args"}
-# Before there were preferences of nodes, there were hard places only.
-PREFERENCES = "fallback_strategy" in READ_ARGUMENTS
-# Ray Data's name for a column of nulls, which takes no memory: a table without columns would lose its number of rows.
-ROWS_ONLY = "__bsp_stub"
+# The default columns of an untyped topic are those of `ray.data.read_kafka`.
+KAFKA_COLUMNS = ("offset", "key", "value", "topic", "partition", "timestamp", "timestamp_type", "headers")
+# The key for intervals that can be read on any node.
+ANY_NODE = ""
+# The number of split points for a whole range, which limits how evenly the range can be divided.
+SPLIT_POINTS = 8192
+_MIN_SPLIT_POINTS_PER_INTERVAL = 16
+
+# A task has a fixed cost of about 30 ms of CPU time, which is small compared with reading this many bytes.
+_TASK_BYTES = 32 << 20
+_MIN_TASK_BYTES = 1 << 20
+# From this number of tasks on, Ray Data's own heuristic chooses the number.
+_MAX_TASKS = 200
+_TABLE_BYTES = 8 << 20
+
+# The options of `read_datasource` differ between versions of Ray.
+_RAY_OPTIONS = frozenset(inspect.signature(ray.data.read_datasource).parameters) - {"datasource", "read_args"}
+# Ray Data's name for a column of nulls that only preserves the number of rows in a table without other columns.
+_STUB_COLUMN = "__bsp_stub"
 
 
 def read_topic(
@@ -78,165 +102,330 @@ def read_topic(
         ConfigError: A position or a setting is invalid.
     """
     if not ray.is_initialized():
-        ray.init()  # as every `ray.data.read_...` does
-    check_on_missing(on_missing)
+        ray.init()  # Ray Data's own read functions do the same.
     names = column_names(columns)
-    for_ray = {name: options.pop(name) for name in list(options) if name in READ_ARGUMENTS}
-    common = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
-    with connected(common) as (client, connection):
+    ray_options = {name: options.pop(name) for name in list(options) if name in _RAY_OPTIONS}
+    settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
+    with connect(settings) as (client, connection):
         connection.update(options)
         ConsumerConfig.parse(connection)
-        info = client.topic(topic.topic if isinstance(topic, TopicRange) else topic, refresh=True)
-        if isinstance(topic, TopicRange):
-            if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
-                raise ConfigError(
-                    "A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id."
-                )
-            check_same_topic(topic, info.topic_id)
-            wanted = topic
-        else:
-            wanted = resolve(client, connection, info, start_offset, end_offset, group_id, on_missing)
+        info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout = TopicLayout(info)
-        schema = dataset_schema(layout, names)
-        contents = measure(client, wanted, layout.log_schema, on_missing)
-        placed = {ANYWHERE: contents.measured}
-        if not (for_ray.get("label_selector") or "scheduling_strategy" in (for_ray.get("ray_remote_args") or {})):
-            placed = _placed(client, info, contents.measured)
+        schema = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names).schema
+        intervals, column_bytes = measure_range(client, offsets, layout.log_schema, on_missing)
+        brokers = client.metadata.brokers
+    if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
+        by_node = {ANY_NODE: intervals}
+    else:
+        nodes = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+        by_node = assign_nodes(intervals, replica_nodes(info.partitions, brokers, nodes), nodes)
     sources = {
-        node: TopicDatasource(wanted, measured, connection, schema, contents.widths, on_missing)
-        for node, measured in placed.items()
+        node: TopicDatasource(offsets, assigned, connection, schema, column_bytes, on_missing)
+        for node, assigned in by_node.items()
     }
-    return _union(sources, override_num_blocks, concurrency, for_ray)
+    return _create_dataset(sources, override_num_blocks, concurrency, ray_options)
 
 
-def _placed(client: MetadataClient, info: TopicInfo, measured: Sequence[Measured]) -> dict[str, list[Measured]]:
-    alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
-    found = place(measured, replica_nodes(info.partitions, client.metadata.brokers, alive), alive)
-    if len(found) == 1 and not PREFERENCES:  # Ray Data would have all that follows done on that node, too
-        return {ANYWHERE: list(measured)}
-    return found
+def _create_dataset(
+    sources: Mapping[str, TopicDatasource], blocks: int | None, concurrency: int | None, options: Mapping[str, Any]
+) -> ray.data.Dataset:
+    """Returns the union of one read for each node, because all tasks of a read have the same scheduling options."""
+
+    def per_node(total: int) -> int:
+        return -(-total // len(sources))
+
+    cpus = per_node(int(ray.cluster_resources().get("CPU", 1)))
+    datasets = []
+    for node, source in sources.items():
+        preference = {"label_selector": {"ray.io/node-id": node}, "fallback_strategy": [{"label_selector": {}}]}
+        dataset = ray.data.read_datasource(
+            source,
+            override_num_blocks=per_node(blocks) if blocks else _task_count(source.estimate_inmemory_data_size(), cpus),
+            concurrency=None if concurrency is None else per_node(concurrency),
+            **{**options, **({} if node == ANY_NODE else preference)},
+        )
+        datasets.append(dataset)
+    if len(datasets) == 1:
+        return datasets[0]
+    union = datasets[0].union(*datasets[1:])
+    # Ray Data does not infer the size of a union. Without these private cache entries, `count` executes the reads.
+    cache: Any = getattr(union, "_cache", None)
+    plan: Any = getattr(union, "_logical_plan", None)
+    if plan is not None and hasattr(cache, "set_num_rows") and hasattr(cache, "set_size_bytes"):
+        cache.set_num_rows(plan.dag, sum(source.records for source in sources.values()))
+        cache.set_size_bytes(plan.dag, sum(source.estimate_inmemory_data_size() for source in sources.values()))
+    return union
+
+
+def _task_count(size: int, cpus: int) -> int | None:
+    """Returns the default number of tasks for `size` bytes. It is at least two per CPU unless they would be tiny."""
+    count = max(1, size // _TASK_BYTES, min(2 * cpus, size // _MIN_TASK_BYTES))
+    return count if count < _MAX_TASKS else None
+
+
+# Planning
+
+
+class MeasuredInterval(NamedTuple):
+    """An interval of a partition, with the points at which it can be split.
+
+    Attributes:
+        offsets: The offsets of the points in ascending order, including the start and the end. The type is int64[n].
+        records: The number of records between the start and each point. The type is int64[n].
+        sizes: The number of stored bytes between the start and each point. The type is int64[n].
+    """
+
+    partition: int
+    offsets: Int64Array
+    records: Int64Array
+    sizes: Int64Array
+
+    def split(self, count: int) -> list[MeasuredInterval]:
+        """Returns at most `count` consecutive intervals of about equal size."""
+        targets = np.arange(1, count) * int(self.sizes[-1]) // count
+        points = np.unique([0, *np.searchsorted(self.sizes, targets), len(self.sizes) - 1]).tolist()
+        return [self._between(first, last) for first, last in pairwise(points)]
+
+    def _between(self, first: int, last: int) -> MeasuredInterval:
+        offsets, records, sizes = (column[first : last + 1] for column in (self.offsets, self.records, self.sizes))
+        return MeasuredInterval(self.partition, offsets, records - records[0], sizes - sizes[0])
+
+
+class Split(NamedTuple):
+    """The slices that one task reads, with their number of records and their stored size in bytes."""
+
+    slices: list[Slice]
+    records: int
+    size: int
+
+
+def measure_range(
+    client: MetadataClient, offsets: TopicRange, log_schema: pa.Schema, on_missing: OnMissing
+) -> tuple[list[MeasuredInterval], dict[str, float]]:
+    """Asks the leaders for the split points of a range.
+
+    Returns:
+        The intervals that contain records, and the average number of bytes that a record takes in memory in each
+        column.
+
+    Raises:
+        OffsetOutOfRange: See `check_available`.
+        UnknownTopicOrPartition: The topic or a partition does not exist.
+    """
+    slices = list(offsets)
+    points = max(_MIN_SPLIT_POINTS_PER_INTERVAL, SPLIT_POINTS // max(1, len(slices)))
+
+    def build_request(queries: list[PartitionQuery]) -> MeasureRequest:
+        return MeasureRequest([MeasureQuery(q.topic_id, q.partition, *q.argument) for q in queries], points)
+
+    queries = [PartitionQuery(offsets.topic, partition, (start, end)) for partition, start, end in slices]
+    intervals = []
+    total_bytes, total_records = np.zeros(len(log_schema)), 0
+    for requested, result in zip(slices, client.query_leaders(MEASURE, queries, build_request), strict=True):
+        check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
+        if records := result.records[-1]:
+            columns = (np.array(column, np.int64) for column in (result.offsets, result.records, result.sizes))
+            intervals.append(MeasuredInterval(requested.partition, *columns))
+            total_bytes += records * np.array(result.widths)
+            total_records += records
+    computed = {"offset": 8, "partition": 4, "timestamp_type": 4, "topic": 4 + len(offsets.topic.encode())}
+    return intervals, computed | dict(zip(log_schema.names, total_bytes / max(1, total_records), strict=True))
+
+
+def replica_nodes(
+    partitions: Sequence[PartitionInfo], brokers: Sequence[BrokerInfo], nodes: Collection[str]
+) -> dict[int, list[str]]:
+    """Returns the nodes that have an in-sync replica of each partition. It ignores brokers outside `nodes`."""
+    node_of = {broker.broker_id: broker.node_id for broker in brokers if broker.node_id in nodes}
+    return {
+        partition.partition: sorted({node_of[broker] for broker in partition.isr if broker in node_of})
+        for partition in partitions
+    }
+
+
+def assign_nodes(
+    intervals: Sequence[MeasuredInterval], replicas: Mapping[int, Sequence[str]], nodes: Collection[str]
+) -> dict[str, list[MeasuredInterval]]:
+    """Divides intervals evenly among the nodes that have their replicas.
+
+    Args:
+        intervals: The intervals to read.
+        replicas: The result of `replica_nodes`.
+        nodes: The ids of all live nodes.
+
+    Returns:
+        The intervals for each node id. The key is `ANY_NODE` for intervals that no node can read faster than another.
+    """
+    if all(len(replicas[interval.partition]) in (0, len(nodes)) for interval in intervals):
+        return {ANY_NODE: list(intervals)}
+    load = dict.fromkeys([ANY_NODE, *nodes], 0)
+    assignment: dict[str, list[MeasuredInterval]] = {}
+    for interval in intervals:
+        candidates = replicas[interval.partition] or [ANY_NODE]
+        for part in interval.split(len(candidates)):
+            node = min(candidates, key=load.__getitem__)
+            assignment.setdefault(node, []).append(part)
+            load[node] += int(part.sizes[-1])
+    return assignment
+
+
+def split_intervals(intervals: Sequence[MeasuredInterval], count: int) -> list[Split]:
+    """Divides intervals into at most `count` splits of about equal size, each of which contains records.
+
+    The intervals are concatenated, and divided at the first point at or after each multiple of the target size. A split
+    can therefore contain the end of one partition and the start of the next.
+    """
+    target_size = max(1, -(-sum(int(interval.sizes[-1]) for interval in intervals) // max(1, count)))
+    splits: list[Split] = []
+    current = Split([], 0, 0)
+    preceding_size = 0
+    for partition, offsets, records, sizes in intervals:
+        # An element is true if a multiple of the target size lies between that point and the next one.
+        crosses_target = np.diff((preceding_size + sizes) // target_size) > 0
+        points = sorted({0, *(np.flatnonzero(crosses_target) + 1).tolist(), len(offsets) - 1})
+        for first, last in pairwise(points):
+            current.slices.append(Slice(partition, int(offsets[first]), int(offsets[last])))
+            current = current._replace(
+                records=current.records + int(records[last] - records[first]),
+                size=current.size + int(sizes[last] - sizes[first]),
+            )
+            if crosses_target[last - 1] and current.records:
+                splits.append(current)
+                current = Split([], 0, 0)
+        preceding_size += int(sizes[-1])
+    return [*splits, current] if current.records else splits
 
 
 class TopicDatasource(Datasource):  # type: ignore[misc]
-    """Offsets of a topic, as Ray Data reads them.
+    """The part of a range that is assigned to one node.
 
     Args:
-        wanted: the range. measured: its intervals, or those of them that are read here.
-        connection: settings of the tasks' consumers.
-        schema: of the blocks. widths: see `measuring.Contents`.
+        offsets: The whole range.
+        intervals: The intervals that this datasource reads.
+        connection: The settings of the tasks' consumers.
+        schema: The schema of the blocks.
+        column_bytes: The average number of bytes that a record takes in each column.
+        on_missing: What to do if retention deletes part of the range.
+
+    Attributes:
+        records: The number of records when the range was measured.
     """
 
     def __init__(
         self,
-        wanted: TopicRange,
-        measured: Sequence[Measured],
-        connection: Connection,
+        offsets: TopicRange,
+        intervals: Sequence[MeasuredInterval],
+        connection: ConnectionSettings,
         schema: pa.Schema,
-        widths: Mapping[str, float],
+        column_bytes: Mapping[str, float],
         on_missing: OnMissing,
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._wanted, self._measured, self._connection = wanted, measured, connection
-        self._schema, self._widths, self._on_missing = schema, widths, on_missing
-        # What Ray Data wants of the schema, {column: its name in the blocks}; None: all of it.
+        self._offsets = offsets
+        self._intervals = intervals
+        self._connection = connection
+        self._schema = schema
+        self._column_bytes = column_bytes
+        self._on_missing = on_missing
+        # Ray Data's projection pushdown sets this attribute. It maps each selected column to its name in the blocks.
         self._projection_map: dict[str, str] | None = None
-
-    @property
-    def records(self) -> int:
-        """How many there are."""
-        return sum(int(one.records[-1]) for one in self._measured)
-
-    def estimate_inmemory_data_size(self) -> int:
-        return self._memory(self.records)
+        self.records = sum(int(interval.records[-1]) for interval in intervals)
 
     def supports_projection_pushdown(self) -> bool:
-        return hasattr(Datasource, "get_projection_map")  # before Ray 2.52 it was done in other ways
+        return True
+
+    def estimate_inmemory_data_size(self) -> int:
+        return self._size_of(self.records)
 
     def get_read_tasks(
         self, parallelism: int, per_task_row_limit: int | None = None, data_context: Any = None
     ) -> list[ReadTask]:
-        nothing = Part(TopicRange(self._wanted.topic, {}), 0, 0)
-        parts = split(self._wanted, self._measured, parallelism) or [nothing]  # the schema is known by its task
-        return [self._task(part, per_task_row_limit) for part in parts]
+        columns = self._columns()
+        schema = pa.schema([self._schema.field(name).with_name(alias) for name, alias in columns.items()])
+        table_rows = _TABLE_BYTES // self._size_of(1)
+        table_rows = max(1, table_rows if per_task_row_limit is None else min(table_rows, per_task_row_limit))
+        tasks = []
+        # An empty dataset needs one task, from which Ray Data takes the schema.
+        for split in split_intervals(self._intervals, parallelism) or [Split([], 0, 0)]:
+            offsets = self._offsets.part(split.slices)
+            reader = _SplitReader(
+                offsets, split.records, self._connection, list(columns), schema, self._on_missing, table_rows
+            )
+            metadata = BlockMetadata(
+                num_rows=split.records,
+                size_bytes=self._size_of(split.records),
+                input_files=tuple(f"rayqueue://{offsets.topic}/{partition}" for partition in offsets.intervals),
+                exec_stats=None,
+            )
+            tasks.append(ReadTask(reader.read, metadata, schema, per_task_row_limit))
+        return tasks
 
     def _columns(self) -> dict[str, str]:
         return {name: name for name in self._schema.names} if self._projection_map is None else self._projection_map
 
-    def _memory(self, records: int) -> int:
-        # Ray Data takes no bytes for no rows.
-        return max(min(1, records), round(records * row_bytes(self._wanted.topic, list(self._columns()), self._widths)))
-
-    def _task(self, part: Part, row_limit: int | None) -> ReadTask:
-        columns = self._columns()
-        schema = pa.schema([self._schema.field(name).with_name(new) for name, new in columns.items()])
-        rows = rows_of(row_bytes(self._wanted.topic, list(columns), self._widths))
-        rows = rows if row_limit is None else max(1, min(rows, row_limit))
-        read = _reader(part, self._connection, columns, schema, self._on_missing, rows)
-        files = tuple(f"rayqueue://{part.wanted.topic}/{partition}" for partition in part.wanted.intervals)
-        size = self._memory(part.records)
-        metadata = BlockMetadata(num_rows=part.records, size_bytes=size, input_files=files, exec_stats=None)
-        return ReadTask(read, metadata, schema, row_limit)
+    def _size_of(self, records: int) -> int:
+        """Returns the size of records in memory. Ray Data treats a size of zero as an empty dataset."""
+        row_bytes = sum(self._column_bytes[name] for name in self._columns())
+        return max(min(1, records), round(records * row_bytes))
 
 
-def _reader(
-    part: Part,
-    connection: Connection,
-    columns: Mapping[str, str],
-    schema: pa.Schema,
-    on_missing: OnMissing,
-    rows: int,
-) -> Callable[[], Iterator[pa.Table]]:
-    """What a task runs. It holds nothing but what it needs: it is pickled for each task. rows: of each table."""
+# Read tasks
 
-    def read_topic() -> Iterator[pa.Table]:
-        if not part.records:
-            yield pa.Table.from_batches([], schema)
-        elif not columns:
-            yield pa.table({ROWS_ONLY: pa.nulls(part.records)})
+
+@dataclass(frozen=True)
+class _SplitReader:
+    """The work of one read task.
+
+    Attributes:
+        columns: The columns to read from the topic.
+        schema: The schema of the output, in which the columns may have other names.
+        table_rows: The number of rows in each table.
+    """
+
+    offsets: TopicRange
+    records: int
+    connection: ConnectionSettings
+    columns: list[str]
+    schema: pa.Schema
+    on_missing: OnMissing
+    table_rows: int
+
+    def read(self) -> Iterator[pa.Table]:
+        if not self.records:
+            yield pa.Table.from_batches([], self.schema)
+        elif not self.columns:
+            yield pa.table({_STUB_COLUMN: pa.nulls(self.records)})
         else:
-            for table in even(read_range(part.wanted, connection, list(columns), on_missing=on_missing), rows):
-                yield table.rename_columns(schema.names)
-
-    return read_topic
-
-
-def _preferring(node: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """What has tasks run on a node while it is there."""
-    if PREFERENCES:
-        return {"label_selector": {"ray.io/node-id": node}, "fallback_strategy": [{"label_selector": {}}]}
-    there = NodeAffinitySchedulingStrategy(node, soft=True)
-    return {"ray_remote_args": {**(options.get("ray_remote_args") or {}), "scheduling_strategy": there}}
+            with RangeReader(self.connection, self.on_missing) as reader:
+                for table in rebatch(reader.read(self.offsets, self.columns), self.table_rows):
+                    yield table.rename_columns(self.schema.names)
 
 
-def _union(
-    sources: Mapping[str, TopicDatasource],
-    override_num_blocks: int | None,
-    concurrency: int | None,
-    options: Mapping[str, Any],
-) -> ray.data.Dataset:
-    """One dataset of what is read on each node: Ray Data gives all tasks of one read the same place."""
+def rebatch(tables: Iterable[pa.Table], rows: int) -> Iterator[pa.Table]:
+    """Yields tables of exactly `rows` rows, and a last one that may be shorter. It does not copy stored columns.
 
-    def shared(number: int | None) -> int | None:
-        return None if number is None else -(-number // len(sources))
+    When Ray retries a task, it keeps the blocks that it already has and takes only the later ones from the new attempt.
+    Ray Data forms blocks by the sizes of the tables, so those sizes must not depend on the timing of the fetches.
+    """
+    buffered: list[pa.Table] = []
+    count = 0
+    for table in tables:
+        buffered.append(table)
+        count += table.num_rows
+        if count < rows:
+            continue
+        joined = pa.concat_tables(buffered)
+        for start in range(0, count - rows + 1, rows):
+            yield _combine_computed_columns(joined.slice(start, rows))
+        buffered, count = [joined.slice(count - count % rows)], count % rows
+    if count:
+        yield _combine_computed_columns(pa.concat_tables(buffered))
 
-    cpus = -(-int(ray.cluster_resources().get("CPU", 1)) // len(sources))
-    datasets = []
-    for node, source in sources.items():
-        datasets.append(
-            ray.data.read_datasource(
-                source,
-                override_num_blocks=shared(override_num_blocks) or parts_of(source.estimate_inmemory_data_size(), cpus),
-                concurrency=shared(concurrency),
-                **{**options, **({} if node == ANYWHERE else _preferring(node, options))},
-            )
-        )
-    if len(datasets) == 1:
-        return datasets[0]
-    whole = datasets[0].union(*datasets[1:])
-    # Of a union Ray Data infers neither: without this, where it keeps them elsewhere, `count` runs the reads.
-    cache: Any = getattr(whole, "_cache", None)
-    plan: Any = getattr(whole, "_logical_plan", None)
-    if plan is not None and hasattr(cache, "set_num_rows") and hasattr(cache, "set_size_bytes"):
-        cache.set_num_rows(plan.dag, sum(source.records for source in sources.values()))
-        cache.set_size_bytes(plan.dag, sum(source.estimate_inmemory_data_size() for source in sources.values()))
-    return whole
+
+def _combine_computed_columns(table: pa.Table) -> pa.Table:
+    """Computed columns have one chunk for each fetched table, and the number of chunks affects the table's size."""
+    for index, name in enumerate(table.column_names):
+        column = table.column(index)
+        if name in COMPUTED_COLUMNS and column.num_chunks > 1:
+            table = table.set_column(index, table.field(index), column.combine_chunks())
+    return table

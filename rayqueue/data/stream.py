@@ -1,30 +1,55 @@
-"""An endless topic as a sequence of bounded datasets: `stream_topic`."""
+"""`stream_topic`, which reads a topic continuously as a sequence of bounded datasets.
+
+The driver is a member of a consumer group. It follows the high watermarks of its partitions, and passes ranges of
+offsets to `read_topic`. Each dataset causes two commits. The first keeps the start offsets, and stores the dataset's
+end offsets in their metadata. The second commits the end offsets after the dataset was processed. If the driver crashes
+between the two, the next owner of the partitions creates exactly the same dataset again.
+"""
 
 from __future__ import annotations
 
+import logging
+import re
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Generic, Literal, TypeVar
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
+from rayqueue.client.subscription_state import TopicPartitionState
 from rayqueue.client.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
-from rayqueue.data.columns import dataset_schema
-from rayqueue.data.connection import connected
-from rayqueue.data.range_consumer import RangeConsumer
-from rayqueue.data.reading import OnMissing, check_on_missing
-from rayqueue.data.topic_range import TopicRange
-from rayqueue.data.trigger import Trigger, TriggerLike
-from rayqueue.errors import ConfigError, RayQueueError
+from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
+from rayqueue.consumer import Consumer
+from rayqueue.data.connection import connect
+from rayqueue.data.topic_range import Interval, OnMissing, TopicRange, check_on_missing, fetch_watermarks
+from rayqueue.errors import (
+    ConfigError,
+    OffsetOutOfRange,
+    PartitionNotOwned,
+    RayQueueError,
+    UnknownMember,
+    UnknownTopicOrPartition,
+    Wakeup,
+)
+from rayqueue.protocol.groups import JOIN_EPOCH
+from rayqueue.types import TopicPartition
+
+log = logging.getLogger("rayqueue.stream")
 
 T = TypeVar("T")
+TriggerLike = float | timedelta | Literal["available_now"] | Mapping[str, Any]
 
-# Settings of the stream's member of the group; the others are of the tasks that read, as in `read_topic`.
-_OF_MEMBERS = ("group_instance_id", "heartbeat_interval_ms", "partition_assignment", "session_timeout_ms")
-
-
-def _is_member_setting(name: str) -> bool:
-    setting = ConsumerConfig.find(name)
-    return setting is not None and setting.attribute in _OF_MEMBERS
+# The partitions of a crashed member can arrive in several steps. After this time, a stream assumes that the missing
+# partitions of an unfinished dataset were assigned to another member.
+REASSIGNMENT_WAIT_MS = 3_000
+# The time that a member waits after a rejected commit, so that its heartbeat can report the lost partitions.
+_REJECTED_COMMIT_WAIT_S = 0.1
+# These settings apply to the group member on the driver. The other consumer settings apply to the read tasks.
+_MEMBER_SETTINGS = ("group_instance_id", "heartbeat_interval_ms", "partition_assignment", "session_timeout_ms")
 
 
 def stream_topic(
@@ -72,32 +97,34 @@ def stream_topic(
         SchemaMismatch: The topic does not have one of the requested columns.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
-    from rayqueue.data.datasource import read_topic  # imports Ray, which a stream's other parts do without
+    from rayqueue.data.datasource import read_topic  # Only this function needs Ray, which is slow to import.
 
-    due = Trigger.of(trigger)
+    parsed_trigger = Trigger.parse(trigger)
     positive_int(max_records, "max_records")
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
-    common = {name: value for name, value in settings.items() if AdminConfig.find(name)}
-    with connected(common) as (client, _):
-        dataset_schema(TopicLayout(client.topic(topic)), column_names(columns))
-    # Here and below as they were given: in the life of a stream all brokers may move, and "auto" finds them anew.
-    member |= {**common, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
+    connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
+    with connect(connection) as (client, _):
+        TopicLayout(client.topic(topic)).project(column_names(columns))
+    # The stream keeps the caller's settings instead of the discovered addresses, because the brokers may move.
+    member |= {**connection, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
     if ConsumerConfig.parse({**settings, **member}).group_id is None:
         raise ConfigError("stream_topic requires a group_id to store its progress.")
+    read = partial(
+        read_topic,
+        columns=columns,
+        on_missing=on_missing,
+        override_num_blocks=override_num_blocks,
+        concurrency=concurrency,
+        ray_remote_args=ray_remote_args,
+        **settings,
+    )
+    return TopicStream(partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member), read)
 
-    def read(wanted: TopicRange) -> Any:
-        return read_topic(
-            wanted,
-            columns=columns,
-            on_missing=on_missing,
-            override_num_blocks=override_num_blocks,
-            concurrency=concurrency,
-            ray_remote_args=ray_remote_args,
-            **settings,
-        )
 
-    return TopicStream(lambda: RangeConsumer(topic, due, max_records, on_missing, member), read)
+def _is_member_setting(name: str) -> bool:
+    declaration = ConsumerConfig.find(name)
+    return declaration is not None and declaration.attribute in _MEMBER_SETTINGS
 
 
 class TopicStream(Generic[T]):
@@ -121,14 +148,15 @@ class TopicStream(Generic[T]):
                 "Another loop is already iterating over this stream. End that loop, or create another stream."
             )
         consumer = self._consumer = self._join()
-        if self._stopped:  # looked at after `_consumer` is set, which `stop` does the other way round
+        # `stop` sets the flag before it reads `_consumer`, so at least one of the two threads stops the consumer.
+        if self._stopped:
             consumer.stop()
         try:
             with consumer:
-                while (found := consumer.next_range()) is not None:
-                    self.range = found
-                    yield self._read(found)
-                    consumer.done(found)  # not after a `break` or an error: both end the loop at the `yield`
+                while (offsets := consumer.next_range()) is not None:
+                    self.range = offsets
+                    yield self._read(offsets)
+                    consumer.commit_range(offsets)  # A `break` or an exception ends the generator at the `yield`.
         finally:
             self._consumer = None
 
@@ -142,3 +170,339 @@ class TopicStream(Generic[T]):
         consumer = self._consumer
         if consumer is not None:
             consumer.stop()
+
+
+# Planning
+
+
+@dataclass(frozen=True)
+class _TriggerConfig(Config, kind="trigger"):
+    """The keys of a trigger that is given as a dict."""
+
+    seconds: float | None = setting(None, optional(number(0, INT32_MAX)), "Time between the starts of two datasets.")
+    records: int | None = setting(None, optional(integer(1)), "Number of new records at which a dataset starts.")
+
+
+class Trigger(NamedTuple):
+    """The conditions for the next dataset. It is due when one of them is met.
+
+    Attributes:
+        interval_ms: The time since the start of the previous dataset, or None. The first dataset is due immediately.
+        records: The number of pending records, or None.
+        available_now: Whether the stream reads only the records that exist at its start, without waiting.
+    """
+
+    interval_ms: int | None = None
+    records: int | None = None
+    available_now: bool = False
+
+    @classmethod
+    def parse(cls, trigger: TriggerLike) -> Trigger:
+        """Parses the `trigger` argument of `stream_topic`, or raises `ConfigError`."""
+        if isinstance(trigger, str) and trigger == "available_now":
+            return cls(available_now=True)
+        if isinstance(trigger, timedelta):
+            trigger = trigger.total_seconds()
+        if isinstance(trigger, (int, float)):
+            trigger = {"seconds": trigger}
+        if isinstance(trigger, Mapping):
+            values = _TriggerConfig.defaults() | _TriggerConfig.normalize(trigger)
+            seconds, records = values["seconds"], values["records"]
+            if seconds is not None or records is not None:
+                return cls(None if seconds is None else round(1000 * seconds), records)
+        raise ConfigError(
+            "trigger must be a number of seconds, 'available_now', or a dict with 'seconds', 'records' or both, "
+            f"not {trigger!r}."
+        )
+
+
+class StartedDataset(NamedTuple):
+    """The metadata of a committed offset while a dataset that starts at that offset is being processed.
+
+    Attributes:
+        digest: The digest of the dataset's range.
+        partitions: The number of partitions in the dataset.
+        end: The dataset's end offset in this partition.
+    """
+
+    digest: str
+    partitions: int
+    end: int
+
+    def __str__(self) -> str:
+        return f"begun: dataset {self.digest} of {self.partitions} partitions, to {self.end}"
+
+    @classmethod
+    def parse(cls, metadata: str | None) -> StartedDataset | None:
+        """Parses the metadata of a committed offset. Returns None if it does not describe a dataset."""
+        match = re.fullmatch(r"begun: dataset ([0-9a-f]+) of ([0-9]+) partitions, to ([0-9]+)", metadata or "")
+        return None if match is None else cls(match[1], int(match[2]), int(match[3]))
+
+
+class StreamPlanner:
+    """Decides when the next dataset is due and which offsets it contains. It does no I/O and reads no clock.
+
+    The argument `pending` of its methods contains the unprocessed interval of each assigned partition that has one.
+
+    Args:
+        trigger: When a dataset is due.
+        max_records: The maximum number of offsets in a dataset. A dataset is always due if this many are pending.
+        now_ms: The current time.
+    """
+
+    def __init__(self, trigger: Trigger, max_records: int, now_ms: int) -> None:
+        self._interval_ms = 0 if trigger.available_now else trigger.interval_ms
+        self._due_records = min(trigger.records or max_records, max_records)
+        self._max_records = max_records
+        self._due_ms = None if self._interval_ms is None else now_ms
+        self._unfinished: dict[int, StartedDataset] = {}
+        self._reassignment_deadline_ms = now_ms
+
+    def on_assigned(self, partition: int, metadata: str | None, now_ms: int) -> None:
+        """Records that a partition was assigned. `metadata` is the metadata of its committed offset."""
+        self._unfinished.pop(partition, None)
+        if (started := StartedDataset.parse(metadata)) is not None:
+            self._unfinished[partition] = started
+            self._reassignment_deadline_ms = now_ms + REASSIGNMENT_WAIT_MS
+
+    def on_started(self, dataset: TopicRange, now_ms: int) -> None:
+        """Records that a dataset was returned to the application."""
+        for partition in dataset.intervals:
+            self._unfinished.pop(partition, None)
+        if self._interval_ms is not None:
+            self._due_ms = now_ms + self._interval_ms
+
+    def next_dataset(self, pending: Mapping[int, Interval], now_ms: int) -> dict[int, Interval]:
+        """Returns the intervals of the next dataset, or an empty dict if none is due. Unfinished ones come first."""
+        unfinished = self._pending_unfinished(pending)
+        datasets: dict[tuple[str, int], dict[int, Interval]] = {}
+        for partition, started in unfinished.items():
+            start, end = pending[partition]
+            datasets.setdefault((started.digest, started.partitions), {})[partition] = start, min(end, started.end)
+        for (_, partitions), intervals in datasets.items():
+            if len(intervals) == partitions or now_ms >= self._reassignment_deadline_ms:
+                return intervals
+
+        new = {partition: interval for partition, interval in pending.items() if partition not in unfinished}
+        interval_elapsed = self._due_ms is not None and now_ms >= self._due_ms
+        if interval_elapsed or sum(end - start for start, end in new.values()) >= self._due_records:
+            return _limit_evenly(new, self._max_records)
+        return {}
+
+    def wait_ms(self, pending: Mapping[int, Interval], now_ms: int) -> int | None:
+        """Returns the time until a dataset is due, or None if only new records can make one due."""
+        unfinished = self._pending_unfinished(pending)
+        times = [self._reassignment_deadline_ms if partition in unfinished else self._due_ms for partition in pending]
+        return min((max(0, due_ms - now_ms) for due_ms in times if due_ms is not None), default=None)
+
+    def _pending_unfinished(self, pending: Mapping[int, Interval]) -> dict[int, StartedDataset]:
+        """Returns the unfinished datasets by partition, except where retention has deleted all of their records."""
+        return {
+            partition: started
+            for partition, started in self._unfinished.items()
+            if partition in pending and pending[partition][0] < started.end
+        }
+
+
+def _limit_evenly(pending: Mapping[int, Interval], max_records: int) -> dict[int, Interval]:
+    """Returns at most `max_records` offsets from the starts of the intervals, divided as evenly as possible."""
+    limited, remaining = {}, max_records
+    shortest_first = sorted(pending.items(), key=lambda item: item[1][1] - item[1][0])
+    for index, (partition, (start, end)) in enumerate(shortest_first):
+        count = min(end - start, -(-remaining // (len(shortest_first) - index)))
+        remaining -= count
+        if count:
+            limited[partition] = start, start + count
+    return limited
+
+
+# Group membership
+
+
+class RangeConsumer(Consumer):
+    """Returns consecutive ranges of one topic, and commits each range after it has been processed.
+
+    The consumer follows the high watermarks of its partitions, but fetches no records. While the application processes
+    a range, the consumer keeps its partitions, however long that takes.
+
+    Args:
+        topic: The name of the topic.
+        trigger: When a range is due. See `StreamPlanner`.
+        max_records: The maximum number of offsets in one range.
+        on_missing: What to do if retention has deleted records that were not returned yet.
+        settings: The consumer's settings. `auto_offset_reset` applies to partitions without a committed offset.
+    """
+
+    _watermarks_only = True
+
+    def __init__(
+        self, topic: str, trigger: Trigger, max_records: int, on_missing: OnMissing, settings: Mapping[str, Any]
+    ) -> None:
+        defaults = {"max_poll_interval_ms": INT32_MAX}
+        super().__init__(defaults | ConsumerConfig.normalize(settings) | {"enable_auto_commit": False})
+        self._topic = topic
+        self._on_missing = on_missing
+        self._planner = StreamPlanner(trigger, max_records, _now_ms())
+        self._has_end = trigger.available_now
+        self._stopped = False
+        # The partitions that were assigned but have not started yet. They have no committed start offset.
+        self._starting: set[TopicPartition] = set()
+        try:
+            self.subscribe(topic, on_assign=RangeConsumer._on_assign)
+            if self._has_end:
+                self._driver.run(self._core.set_ends("latest", self._planner))
+        except BaseException:
+            self.close()
+            raise
+
+    def stop(self) -> None:
+        """Makes `next_range` return None from now on. It is safe in any thread and in signal handlers."""
+        self._stopped = True
+        self.wakeup()
+
+    def next_range(self) -> TopicRange | None:
+        """Waits until the trigger fires, and returns the next range. Returns None when the stream has ended.
+
+        Raises:
+            OffsetOutOfRange: Retention has deleted records that were not returned yet, and `on_missing` is "error".
+            UnknownTopicOrPartition: The topic was deleted.
+            RayQueueError: The errors of `poll`. An unavailable leader or coordinator is not an error.
+        """
+        timeout: float | None = 0.0
+        while not self._stopped:
+            self._wait_for_change(timeout)
+            timeout = 0.0
+            if self._topic not in self._core.metadata.topics:
+                raise UnknownTopicOrPartition(f"Topic {self._topic!r} was deleted.")
+            if self._starting:
+                self._start_partitions()
+                continue
+            if any(0 <= state.high_watermark < position for state, position in self._positions().items()):
+                self._refresh_watermarks()
+            pending, now_ms = self._pending(), _now_ms()
+            if self._planner.next_dataset(pending, now_ms):
+                if (dataset := self._begin_range()) is not None:
+                    return dataset
+            elif self._has_end and self._driver.run(self._core.iteration_finished()):
+                return None
+            else:
+                wait_ms = self._planner.wait_ms(pending, now_ms)
+                timeout = None if wait_ms is None else wait_ms / 1000
+        return None
+
+    def commit_range(self, processed: TopicRange) -> None:
+        """Commits the end of a range whose records have been processed."""
+        self._commit([TopicPartition(processed.topic, partition, end) for partition, _, end in processed])
+
+    def _wait_for_change(self, timeout: float | None) -> None:
+        """Handles rebalances and watermarks. Returns after the timeout, or soon after something has changed."""
+        self._core.fetcher.ready.clear()  # The partitions never have records, so the call must not skip its wait.
+        with suppress(Wakeup):
+            self._read(lambda: True, timeout)
+
+    # Partitions
+
+    def _on_assign(self, partitions: list[TopicPartition]) -> None:
+        self._starting.update(partitions)
+
+    def _start_partitions(self) -> None:
+        """Commits the start of partitions without an offset. After a crash, "latest" would otherwise skip records."""
+        starting = sorted(self._starting.intersection(self.assignment()))
+        try:
+            committed = self.committed(starting)
+            positions = {partition: self.position(partition) for partition in committed}
+        except RayQueueError as error:
+            _log_or_raise(error, f"Failed to look up the start of {len(starting)} partitions of {self._topic}")
+            return
+        uncommitted = [partition for partition in committed if partition.offset is None]
+        if self._commit([TopicPartition(tp.topic, tp.partition, positions[tp]) for tp in uncommitted]):
+            for partition in committed:
+                self._planner.on_assigned(partition.partition, partition.metadata, _now_ms())
+            self._starting.clear()
+
+    def _positions(self) -> dict[TopicPartitionState, int]:
+        states = list(self._core.subscriptions.assignment.values())
+        return {state: state.position for state in states if state.position is not None}
+
+    def _pending(self) -> dict[int, tuple[int, int]]:
+        """Returns the offsets of each partition that have not been returned yet."""
+        pending = {}
+        for state, position in self._positions().items():
+            end = state.high_watermark if state.end is None else state.end
+            if end > position:
+                pending[state.partition] = position, end
+        return pending
+
+    # Ranges
+
+    def _begin_range(self) -> TopicRange | None:
+        """Returns None if no range is due after all, or if partitions have just moved to other members."""
+        self._refresh_watermarks()
+        intervals = self._planner.next_dataset(self._pending(), _now_ms())
+        if not intervals:
+            return None
+        topic_id = self._core.subscriptions.select(None)[0].topic_id
+        dataset = TopicRange(self._topic, {partition: [pair] for partition, pair in intervals.items()}, topic_id.hex())
+        starts = [
+            TopicPartition(self._topic, partition, start, str(StartedDataset(dataset.digest, len(intervals), end)))
+            for partition, start, end in dataset
+        ]
+        if not self._commit(starts):
+            return None
+        self._planner.on_started(dataset, _now_ms())
+        for partition, _, end in dataset:
+            self.seek((self._topic, partition), end)
+        return dataset
+
+    def _refresh_watermarks(self) -> None:
+        """Fetches the current offsets from the leaders, and handles positions that are outside their logs."""
+        positions = self._positions()
+        try:
+            numbers = [state.partition for state in positions]
+            watermarks = self._run(None, fetch_watermarks, self._core.metadata, self._topic, numbers)
+        except RayQueueError as error:
+            _log_or_raise(error, f"Failed to look up the end offsets of {self._topic}")
+            return
+        for state, position in positions.items():
+            low, high = watermarks[state.partition]
+            state.high_watermark = max(state.high_watermark, high)
+            if not low <= position <= high:
+                missing = OffsetOutOfRange(
+                    f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, which has offsets "
+                    f"{low} to {high - 1}. Pass on_missing='earliest' to read the remaining records."
+                )
+                if self._on_missing == "error":
+                    raise missing
+                log.warning("%s", missing)
+                self.seek(state.key, low)
+
+    def _commit(self, offsets: list[TopicPartition]) -> bool:
+        """Commits, however long the coordinator is unavailable. Returns False if the partitions were lost."""
+        while True:
+            try:
+                self.commit(offsets=offsets)
+                return True
+            except (PartitionNotOwned, UnknownMember) as error:
+                cause: RayQueueError = error
+            except RayQueueError as error:
+                if self._stopped:
+                    raise
+                _log_or_raise(error, f"Failed to commit the offsets of {self._topic}")
+                if self._core.require_group("commit").commit_epoch != JOIN_EPOCH:
+                    continue
+                cause = error
+            log.warning(
+                "Lost partitions of topic %s. Their uncommitted records will be processed again: %s", self._topic, cause
+            )
+            time.sleep(_REJECTED_COMMIT_WAIT_S)
+            return False
+
+
+def _log_or_raise(error: RayQueueError, failure: str) -> None:
+    if not error.retriable:
+        raise error
+    log.warning("%s. Retrying: %s", failure, error)
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000

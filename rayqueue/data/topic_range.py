@@ -1,4 +1,4 @@
-"""Which records of a topic: a value that can be saved, printed, and read again, and then gives the same records."""
+"""`TopicRange`, a fixed set of offsets in a topic, and the resolution of positions such as "latest" to offsets."""
 
 from __future__ import annotations
 
@@ -6,12 +6,25 @@ import hashlib
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-from rayqueue.errors import ConfigError
+from rayqueue.client.arguments import as_int64, timestamp_ms
+from rayqueue.client.metadata import ClusterMetadata, PartitionQuery
+from rayqueue.consumer import Consumer
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.types import TopicPartition
 
-Interval = tuple[int, int]  # offsets from the first to, not including, the second
+# A start offset (inclusive) and an end offset (exclusive).
+Interval = tuple[int, int]
+Position = int | datetime | Literal["earliest", "latest", "committed"]
+Positions = Position | Mapping[Any, Any]
+OnMissing = Literal["error", "earliest"]
+
 _FORMAT = 1
 
 
@@ -48,10 +61,10 @@ class TopicRange:
         Raises:
             ConfigError: An interval is invalid.
         """
-        merged = {partition: _merge(partition, given) for partition, given in sorted(intervals.items())}
+        merged = {partition: _merge(partition, intervals[partition]) for partition in sorted(intervals)}
         object.__setattr__(self, "topic", topic)
         object.__setattr__(self, "topic_id", topic_id)
-        object.__setattr__(self, "intervals", {partition: found for partition, found in merged.items() if found})
+        object.__setattr__(self, "intervals", {partition: pairs for partition, pairs in merged.items() if pairs})
 
     def __setattr__(self, name: str, value: Any) -> None:
         raise AttributeError("A TopicRange is immutable.")
@@ -83,11 +96,11 @@ class TopicRange:
         """
         if self.topic != other.topic or (self.topic_id and other.topic_id and self.topic_id != other.topic_id):
             raise ConfigError(f"Cannot subtract {other!r} from {self!r} because they belong to different topics.")
-        left = {
-            partition: _without(intervals, other.intervals.get(partition, ()))
+        remaining = {
+            partition: _subtract(intervals, other.intervals.get(partition, ()))
             for partition, intervals in self.intervals.items()
         }
-        return TopicRange(self.topic, left, self.topic_id)
+        return TopicRange(self.topic, remaining, self.topic_id)
 
     def part(self, slices: Iterable[Slice]) -> TopicRange:
         """Returns a range of the same topic with the given offsets, which do not have to be in this range."""
@@ -110,11 +123,9 @@ class TopicRange:
         shown = parts if len(parts) <= 8 else [*parts[:7], f"and {len(parts) - 7} more"]
         return f"TopicRange({self.topic!r}, {self.offsets} offsets{': ' if parts else ''}{', '.join(shown)})"
 
-    # --- saved -----------------------------------------------------------------------------------------------------
-
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        intervals = {str(partition): [list(one) for one in found] for partition, found in self.intervals.items()}
+        intervals = {str(partition): list(map(list, pairs)) for partition, pairs in self.intervals.items()}
         return {"format": _FORMAT, "topic": self.topic, "topic_id": self.topic_id, "intervals": intervals}
 
     @classmethod
@@ -130,7 +141,7 @@ class TopicRange:
                     f"The saved range has format {saved['format']!r}, but this version of rayqueue reads format "
                     f"{_FORMAT}."
                 )
-            intervals = {int(n): [(start, end) for start, end in found] for n, found in saved["intervals"].items()}
+            intervals = {int(n): [(start, end) for start, end in pairs] for n, pairs in saved["intervals"].items()}
             return cls(saved["topic"], intervals, saved["topic_id"])
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             if isinstance(error, ConfigError):
@@ -139,12 +150,12 @@ class TopicRange:
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Atomically writes the range to a JSON file."""
-        beside = f"{os.fspath(path)}.new"
-        with open(beside, "w", encoding="utf-8") as file:
+        temporary_path = f"{os.fspath(path)}.new"
+        with open(temporary_path, "w", encoding="utf-8") as file:
             json.dump(self.to_dict(), file)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(beside, path)
+        os.replace(temporary_path, path)
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> TopicRange:
@@ -162,14 +173,15 @@ class TopicRange:
         return cls.from_dict(saved)
 
 
-def _merge(partition: int, given: Iterable[Interval]) -> tuple[Interval, ...]:
+def _merge(partition: int, intervals: Iterable[Interval]) -> tuple[Interval, ...]:
+    """Validates and sorts intervals, and joins those that touch or overlap."""
     merged: list[Interval] = []
-    for start, end in sorted(given):
+    for start, end in sorted(intervals):
         if not all(isinstance(offset, Integral) and offset >= 0 for offset in (start, end)):
             raise ConfigError(
                 f"The offsets of partition {partition} must be non-negative integers, not {start!r} and {end!r}."
             )
-        start, end = int(start), int(end)  # NumPy's are no JSON
+        start, end = int(start), int(end)  # JSON cannot serialize NumPy integers.
         if end < start:
             raise ConfigError(f"The end offset {end} of partition {partition} is before its start offset {start}.")
         if merged and start <= merged[-1][1]:
@@ -179,9 +191,206 @@ def _merge(partition: int, given: Iterable[Interval]) -> tuple[Interval, ...]:
     return tuple(merged)
 
 
-def _without(intervals: Iterable[Interval], taken: Iterable[Interval]) -> list[Interval]:
-    left = list(intervals)
-    for low, high in taken:
-        cut = [part for start, end in left for part in ((start, min(end, low)), (max(start, high), end))]
-        left = [(start, end) for start, end in cut if start < end]
-    return left
+def _subtract(intervals: Iterable[Interval], removed: Iterable[Interval]) -> list[Interval]:
+    remaining = list(intervals)
+    for low, high in removed:
+        parts = [part for start, end in remaining for part in ((start, min(end, low)), (max(start, high), end))]
+        remaining = [(start, end) for start, end in parts if start < end]
+    return remaining
+
+
+# Positions
+
+
+def topic_range(
+    topic: str,
+    start_offset: Positions = "earliest",
+    end_offset: Positions = "latest",
+    *,
+    group_id: str | None = None,
+    on_missing: OnMissing = "error",
+    **settings: Any,
+) -> TopicRange:
+    """Resolves two positions in a topic to offsets, and returns them as a `TopicRange` that you can save and read.
+
+    A position is one of these values:
+
+    | Position | Meaning |
+    |---|---|
+    | An `int` | That offset in every partition. |
+    | `"earliest"`, `"latest"` | The current start or end of each partition. |
+    | A `datetime` | The first record at or after that time. A naive `datetime` is in local time. |
+    | A `pandas.Timestamp` | The same, but a naive value is in UTC. |
+    | `"committed"` | The committed offset of `group_id`, or the start if there is none. |
+    | A dict | One of the values above for each partition number. |
+
+    Args:
+        topic: The name of the topic.
+        start_offset: The position of the first record. With a dict, the range contains only the listed partitions.
+        end_offset: The position after the last record. An offset beyond the end means the end. With a dict, the
+            partitions that are not listed end at `"latest"`.
+        group_id: The consumer group that `"committed"` refers to.
+        on_missing: What to do if retention has deleted the start. `"error"` raises `OffsetOutOfRange`, and `"earliest"`
+            starts at the first available record.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
+
+    Raises:
+        UnknownTopicOrPartition: The topic or a partition does not exist.
+        OffsetOutOfRange: The start was deleted or has not been written yet.
+        ConfigError: A position is invalid, or is `"committed"` without a `group_id`.
+    """
+    with connect(settings) as (client, connection):
+        return resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)[1]
+
+
+def resolve_range(
+    client: MetadataClient,
+    connection: ConnectionSettings,
+    source: str | TopicRange,
+    start_offset: Positions = "earliest",
+    end_offset: Positions = "latest",
+    group_id: str | None = None,
+    on_missing: OnMissing = "error",
+) -> tuple[TopicInfo, TopicRange]:
+    """Returns the current metadata and the range for a topic name or a `TopicRange`. See `topic_range`."""
+    check_on_missing(on_missing)
+    info = client.topic(source.topic if isinstance(source, TopicRange) else source, refresh=True)
+    if isinstance(source, TopicRange):
+        if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
+            raise ConfigError("A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id.")
+        check_topic_id(source, info.topic_id)
+        return info, source
+
+    starts, ends = _positions_by_partition(info, start_offset), _positions_by_partition(info, end_offset)
+    if isinstance(end_offset, Mapping) and (without_start := ends.keys() - starts.keys()):
+        raise ConfigError(
+            f"end_offset lists partitions {sorted(without_start)}, which start_offset omits. Add them to start_offset."
+        )
+    watermarks = client.run(fetch_watermarks(client.metadata, info.name, sorted(starts)))
+    start_offsets, end_offsets = (
+        _look_up_offsets(client, connection, info.name, positions, watermarks, group_id)
+        for positions in (starts, {partition: ends.get(partition, "latest") for partition in starts})
+    )
+    intervals: dict[int, list[Interval]] = {}
+    for partition, (low, high) in watermarks.items():
+        start, end = start_offsets[partition], min(end_offsets[partition], high)
+        if start > high:
+            raise OffsetOutOfRange(f"Offset {start} is beyond the end of {info.name}-{partition}, which is {high}.")
+        if start < end:
+            check_available(info.name, Slice(partition, start, end), Watermarks(low, high), on_missing)
+            intervals[partition] = [(max(start, low), max(end, low))]
+    return info, TopicRange(info.name, intervals, info.topic_id.hex())
+
+
+def _positions_by_partition(info: TopicInfo, positions: Positions) -> dict[int, Position]:
+    """Returns a position for each selected partition. It also accepts `{topic: {...}}`, like `ray.data.read_kafka`."""
+    partitions = range(len(info.partitions))
+    if not isinstance(positions, Mapping):
+        return dict.fromkeys(partitions, _parse_position(positions))
+    by_partition = positions[info.name] if set(positions) == {info.name} else positions
+    if not isinstance(by_partition, Mapping):
+        raise ConfigError(f"Expected a dict from partition number to offset, not {positions!r}.")
+    parsed = {}
+    for key, position in by_partition.items():
+        topic, partition = (key.topic, key.partition) if isinstance(key, TopicPartition) else (info.name, as_int64(key))
+        if topic != info.name or partition is None or partition not in partitions:
+            raise UnknownTopicOrPartition(f"Topic {info.name!r} has partitions 0 to {partitions[-1]}, not {key!r}.")
+        parsed[partition] = _parse_position(position)
+    return parsed
+
+
+def _parse_position(position: Any) -> Position:
+    if (offset := as_int64(position)) is not None and offset >= 0:
+        return offset
+    if isinstance(position, datetime) or position in ("earliest", "latest", "committed"):
+        return position
+    raise ConfigError(
+        f"A position must be an offset, a datetime, 'earliest', 'latest' or 'committed', not {position!r}."
+    )
+
+
+def _look_up_offsets(
+    client: MetadataClient,
+    connection: ConnectionSettings,
+    topic: str,
+    positions: Mapping[int, Position],
+    watermarks: Mapping[int, Watermarks],
+    group_id: str | None,
+) -> dict[int, int]:
+    offsets: dict[int, int] = {}
+    times: dict[int, int] = {}
+    committed: list[TopicPartition] = []
+    for partition, position in positions.items():
+        if isinstance(position, int):
+            offsets[partition] = position
+        elif isinstance(position, datetime):
+            times[partition] = timestamp_ms(position)
+        elif position == "committed":
+            committed.append(TopicPartition(topic, partition))
+        else:
+            offsets[partition] = watermarks[partition].high if position == "latest" else watermarks[partition].low
+    for partition, offset in client.list_offsets(topic, times).items():
+        # The offset is negative if no record is that recent.
+        offsets[partition] = offset if offset >= 0 else watermarks[partition].high
+    if committed:
+        if group_id is None:
+            raise ConfigError("The position 'committed' requires a group_id.")
+        with Consumer(connection, group_id=group_id) as consumer:
+            for tp in consumer.committed(committed):
+                offsets[tp.partition] = watermarks[tp.partition].low if tp.offset is None else tp.offset
+    return offsets
+
+
+# Missing records
+
+
+class Watermarks(NamedTuple):
+    """The first offset of a partition, and the offset after its last committed record."""
+
+    low: int
+    high: int
+
+
+async def fetch_watermarks(metadata: ClusterMetadata, topic: str, partitions: list[int]) -> dict[int, Watermarks]:
+    """Fetches the current watermarks of partitions from their leaders."""
+    lows = await metadata.list_offsets([PartitionQuery(topic, number, EARLIEST_TIMESTAMP) for number in partitions])
+    highs = await metadata.list_offsets([PartitionQuery(topic, number, LATEST_TIMESTAMP) for number in partitions])
+    # An unclean election between the two requests can move the end below the start.
+    return {
+        partition: Watermarks(min(low.offset, high.offset), high.offset)
+        for partition, low, high in zip(partitions, lows, highs, strict=True)
+    }
+
+
+def check_on_missing(on_missing: Any) -> None:
+    """Raises `ConfigError` if the value is not a valid `on_missing` argument."""
+    if on_missing not in ("error", "earliest"):
+        raise ConfigError(f"on_missing must be 'error' or 'earliest', not {on_missing!r}.")
+
+
+def check_available(topic: str, requested: Slice, watermarks: Watermarks, on_missing: OnMissing) -> None:
+    """Checks that a partition still has the requested offsets.
+
+    Raises:
+        OffsetOutOfRange: The log ends before the slice does, or the start was deleted and `on_missing` is "error".
+    """
+    (partition, start, end), (low, high) = requested, watermarks
+    if start < low and on_missing == "error":
+        raise OffsetOutOfRange(
+            f"Offset {start} of {topic}-{partition} was deleted, and the log now starts at {low}. Pass "
+            "on_missing='earliest' to read the remaining records."
+        )
+    if high < end:
+        raise OffsetOutOfRange(
+            f"Offset {end - 1} is beyond the end of {topic}-{partition}, which is {high}. Records may have been lost "
+            "in an unclean leader election."
+        )
+
+
+def check_topic_id(offsets: TopicRange, topic_id: bytes) -> None:
+    """Raises `UnknownTopicOrPartition` if the range belongs to an earlier topic with the same name."""
+    if offsets.topic_id and offsets.topic_id != topic_id.hex():
+        raise UnknownTopicOrPartition(
+            f"Topic {offsets.topic!r} was deleted and recreated after this range was created, so its records no longer "
+            "exist."
+        )

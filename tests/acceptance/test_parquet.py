@@ -169,6 +169,15 @@ def test_custom_file_system_and_uri(env: Env, tmp_path: Path) -> None:
     assert records(env, copy).equals(records(env, topic))
 
 
+def test_relative_and_home_paths(env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    topic = env.topic()
+    env.fill(topic, 10)
+    paths = ("~/a", "a", "./b/../a", tmp_path / "a", (tmp_path / "a").as_uri())
+    assert [archive(env, topic, path).records for path in paths] == [10, 0, 0, 0, 0]
+
+
 def test_compacted_topic(env: Env, tmp_path: Path) -> None:
     config = {"cleanup.policy": "compact", "segment.bytes": 1024, "min.cleanable.dirty.ratio": 0.01}
     topic = env.topic(config=config)

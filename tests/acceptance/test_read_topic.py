@@ -86,6 +86,13 @@ def test_each_record_is_read_once_with_any_number_of_tasks(env: Env, filled: str
         assert int(row["value"].rstrip(b".")) == row["offset"] and row["topic"] == filled
 
 
+def test_range_with_gaps(env: Env, filled: str) -> None:
+    offsets = rayqueue.TopicRange(filled, {1: [(0, 10), (25, 50), (60, 61)], 2: [(3, 40), (90, 100)]})
+    dataset = read(env, offsets, override_num_blocks=4)
+    assert dataset.count() == offsets.offsets
+    assert places(dataset) == [(partition, offset) for partition, start, end in offsets for offset in range(start, end)]
+
+
 def test_saved_range_ignores_later_records(env: Env, tmp_path: Path) -> None:
     topic = env.topic(partitions=2)
     env.fill(topic, 30, 0)

@@ -1,12 +1,16 @@
-"""Resolving positions in a topic to a `TopicRange`."""
+"""`TopicRange` as a value, and the resolution of positions to a range."""
 
 from __future__ import annotations
 
+import pickle
 from datetime import datetime, timezone
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import rayqueue
 from rayqueue import TopicPartition, TopicRange, errors
@@ -67,3 +71,57 @@ def test_invalid_positions_are_rejected(env: Env):
         resolve(env, "nowhere")
     with pytest.raises(errors.InvalidTopic):
         resolve(env, [topic])
+
+
+# The range as a value
+
+intervals = st.lists(st.tuples(st.integers(0, 60), st.integers(0, 20)).map(lambda one: (one[0], sum(one))), max_size=6)
+ranges = st.dictionaries(st.integers(0, 3), intervals, max_size=4).map(lambda parts: TopicRange("t", parts, "ab"))
+
+
+def offsets(topic_range: TopicRange) -> set[tuple[int, int]]:
+    return {(partition, offset) for partition, start, end in topic_range for offset in range(start, end)}
+
+
+@given(ranges, ranges)
+def test_range_behaves_as_a_set_of_offsets(one: TopicRange, other: TopicRange) -> None:
+    assert one.offsets == len(offsets(one)) and bool(one) == bool(offsets(one))
+    assert offsets(one - other) == offsets(one) - offsets(other)
+    assert (one == other) == (offsets(one) == offsets(other))
+    assert TopicRange.from_dict(one.to_dict()) == one == pickle.loads(pickle.dumps(one))
+    slices = list(one)
+    assert slices == sorted(slices) and all(start < end for _, start, end in slices)
+
+
+def test_invalid_ranges_are_rejected(tmp_path: Path) -> None:
+    for invalid in ([(3, 1)], [(-1, 4)], [("a", "b")]):
+        with pytest.raises(errors.ConfigError):
+            TopicRange("t", {0: invalid})  # type: ignore[dict-item]
+    for saved in ({}, {"format": 2}, {"format": 1, "topic": "t", "topic_id": "", "intervals": [1]}):
+        with pytest.raises(errors.ConfigError):
+            TopicRange.from_dict(saved)
+    (tmp_path / "text").write_text("hello")
+    with pytest.raises(errors.ConfigError):
+        TopicRange.load(tmp_path / "text")
+    with pytest.raises(AttributeError):
+        TopicRange("t", {}).topic = "u"
+
+
+def test_subtracting_another_topic_is_rejected() -> None:
+    one = TopicRange("t", {0: [(0, 5)]}, "ab")
+    assert not one - TopicRange("t", {0: [(0, 5)]})
+    for other in (TopicRange("u", {0: [(0, 5)]}, "cd"), TopicRange("t", {0: [(0, 5)]}, "cd")):
+        with pytest.raises(errors.ConfigError):
+            one - other
+
+
+def test_numpy_offsets_are_accepted(tmp_path: Path) -> None:
+    low, high = np.array([3, 9])
+    created = TopicRange("t", {0: [(low, high)]})
+    created.save(tmp_path / "range")
+    assert TopicRange.load(tmp_path / "range") == created == TopicRange("t", {0: [(3, 9)]})
+
+
+def test_repr_is_short() -> None:
+    assert repr(TopicRange("t", {1: [(0, 5), (7, 9)]})) == "TopicRange('t', 7 offsets: 1: 0-5, 1: 7-9)"
+    assert "and 93 more" in repr(TopicRange("t", {number: [(0, 1)] for number in range(100)}))

@@ -1,0 +1,434 @@
+"""Exactly-once writes for tasks that may be retried or may run twice at the same time.
+
+A row is identified by its producer id, its partition and its sequence number. The producer id is derived from the task,
+and the other two from the row's position in the task. The leader's check of sequence numbers therefore decides whether
+a row is new.
+
+Each attempt first asks the leaders how many of the task's rows they have, and skips those. A new attempt starts if
+another writer has advanced a log meanwhile, or if the outcome of a batch is unknown.
+
+Producer ids have one of two forms::
+
+    bit 62  61  60  59                21  20            0
+         0   1   0  write id (39 bits)    task (21 bits)     a task of `write_topic`
+         0   1   1  hash of a name (60 bits)                 a file of `from_parquet`
+
+A write id is a producer id that a broker has allocated, so it is unique in the cluster.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.accumulator import ProducerTopic
+from rayqueue.client.drivers import BlockingDriver
+from rayqueue.client.futures import BatchFuture
+from rayqueue.client.idempotence import FixedIdentity
+from rayqueue.client.metadata import PartitionQuery
+from rayqueue.client.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.topic_range import Interval, TopicRange
+from rayqueue.errors import (
+    ConfigError,
+    DeliveryTimeout,
+    OutOfOrderSequence,
+    RayQueueError,
+    RecordTooLarge,
+    UnknownTopicOrPartition,
+)
+from rayqueue.producer import Producer
+from rayqueue.protocol.batch_header import SEQUENCE_MODULUS
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.murmur2 import partition_of
+from rayqueue.protocol.replica import (
+    DESCRIBE_PRODUCERS,
+    FIND_WRITTEN,
+    WRITER_PRODUCER_BASE,
+    DescribeProducersRequest,
+    FindWrittenRequest,
+    ProducerQuery,
+    ProducerResult,
+    WrittenQuery,
+)
+
+log = logging.getLogger("rayqueue.data")
+
+TASK_BITS = 21
+WRITE_ID_BITS = 39
+_NAMED_PRODUCER_BASE = WRITER_PRODUCER_BASE | 1 << 60
+
+# The number of consecutive rows without a key that go to one partition. A large task uses all partitions, and a small
+# task uses only one. That matters because a leader keeps a few hundred bytes for each producer for a day.
+STRIPE_ROWS = 1 << 16
+# A writer fails after this many consecutive attempts during which no log has advanced.
+MAX_ATTEMPTS_WITHOUT_PROGRESS = 3
+
+Rows = Callable[[], Iterable[Any]]
+
+
+# Producer ids
+
+
+def producer_id_range(write_id: int) -> tuple[int, int]:
+    """Returns the first and the last producer id of a write, or raises `ConfigError` if the write id is invalid."""
+    if isinstance(write_id, bool) or not isinstance(write_id, int) or not 0 <= write_id < 1 << WRITE_ID_BITS:
+        raise ConfigError(f"{write_id!r} is not a write id. Use the id that write_topic returned or logged.")
+    first = WRITER_PRODUCER_BASE | write_id << TASK_BITS
+    return first, first | (1 << TASK_BITS) - 1
+
+
+def task_producer_id(write_id: int, task: int) -> int:
+    """Returns the producer id of a task, or raises `ConfigError` if the write has too many tasks."""
+    first, last = producer_id_range(write_id)
+    if not 0 <= task <= last - first:
+        raise ConfigError(
+            f"A write supports at most {last - first + 1} tasks, but this is task {task}. Use larger blocks."
+        )
+    return first + task
+
+
+def named_producer_id(name: str) -> int:
+    """Returns a producer id that depends only on the name."""
+    digest = hashlib.blake2b(name.encode(), digest_size=8).digest()
+    return _NAMED_PRODUCER_BASE | int.from_bytes(digest, "big") >> 4
+
+
+# Routing
+
+
+class RoutedRows(NamedTuple):
+    """Rows and their destination, which is one partition for all of them or an array with the partition of each."""
+
+    rows: pa.RecordBatch
+    destination: int | Int64Array
+
+
+class RowRouter:
+    """Routes all rows of one task in order, and omits those that the partitions already have.
+
+    A retried task must send each row to the same partition under the same sequence number, even if its tables have
+    other boundaries. A row with a key goes to the key's partition. Rows without a key go to one partition after
+    another, in stripes of a fixed length. A row's sequence number is its index among the task's rows in that partition.
+
+    Args:
+        topic: The topic, which provides the partitioning strategy and the key column.
+        partition_count: The number of partitions when the job started.
+        identity: The task's producer id and progress. The id selects the partition of the first stripe, so the tasks
+            of a job start at consecutive partitions.
+        partition: The partition for all rows, or None to use keys and stripes.
+    """
+
+    def __init__(
+        self, topic: ProducerTopic, partition_count: int, identity: FixedIdentity, partition: int | None = None
+    ) -> None:
+        self._topic = topic
+        self._partition_count = partition_count
+        self._first_partition = identity.producer_id % partition_count
+        self._fixed_partition = partition
+        self._row_count = 0
+        self._routed = np.zeros(partition_count, dtype=np.int64)
+        self._written = np.array([identity.next_sequences.get(p, 0) for p in range(partition_count)], dtype=np.int64)
+
+    def route(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
+        """Routes the next rows, which have the topic's log schema.
+
+        Raises:
+            SchemaMismatch: The keys have a type that cannot be hashed.
+            RecordTooLarge: A partition would receive more rows than there are sequence numbers.
+        """
+        topic = self._topic
+        uses_keys = self._fixed_partition is None and topic.partitioner.uses_keys and self._partition_count > 1
+        keys = topic.keys_of(batch) if uses_keys else None
+        yield from self._route_stripes(batch) if keys is None else self._route_keys(batch, keys)
+        self._row_count += batch.num_rows
+        if self._routed.max() >= SEQUENCE_MODULUS:
+            raise RecordTooLarge(
+                f"One task cannot write more than {SEQUENCE_MODULUS - 1} rows to a partition. Use smaller blocks."
+            )
+
+    def _stripe_partition(self, stripe: Any) -> Any:
+        """Returns the partition for a stripe number, or for an array of stripe numbers."""
+        if self._fixed_partition is not None:
+            return self._fixed_partition
+        if self._topic.partitioner.strategy == "hash":
+            return partition_of(b"", self._partition_count)
+        return (self._first_partition + stripe) % self._partition_count
+
+    def _route_stripes(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
+        start = 0
+        while start < batch.num_rows:
+            stripe, position = divmod(self._row_count + start, STRIPE_ROWS)
+            count = min(batch.num_rows - start, STRIPE_ROWS - position)
+            partition = self._stripe_partition(stripe)
+            skipped = max(0, int(self._written[partition] - self._routed[partition]))
+            self._routed[partition] += count
+            if skipped < count:
+                yield RoutedRows(batch.slice(start + skipped, count - skipped), partition)
+            start += count
+
+    def _route_keys(self, batch: pa.RecordBatch, keys: pa.Array) -> Iterator[RoutedRows]:
+        partitions = partitions_of_keys(keys, self._partition_count)
+        unkeyed = np.flatnonzero(partitions == UNASSIGNED)
+        partitions[unkeyed] = self._stripe_partition((self._row_count + unkeyed) // STRIPE_ROWS)
+        counts = np.bincount(partitions, minlength=self._partition_count)
+        skipped = np.clip(self._written - self._routed, 0, counts)
+        self._routed += counts
+        if skipped.any():
+            # `positions` numbers the rows of each partition within this batch.
+            order = np.argsort(partitions, kind="stable")
+            positions = np.empty_like(order)
+            positions[order] = np.arange(len(order)) - np.repeat(np.cumsum(counts) - counts, counts)
+            remaining = np.flatnonzero(positions >= skipped[partitions])
+            batch, partitions = batch.take(pa.array(remaining)), partitions[remaining]
+        if batch.num_rows:
+            yield RoutedRows(batch, partitions)
+
+
+# Writing
+
+
+class WriteTarget(NamedTuple):
+    """The topic of a write job, as it was when the job started. It can be pickled.
+
+    Attributes:
+        connection: The settings of the producers, by attribute name.
+        topic: The topic's name.
+        topic_id: The topic's id as 32 hexadecimal digits.
+        partitions: The number of partitions. The job ignores later ones, because they would change the routing.
+        key_column: For an untyped topic, the column to use as the key instead of `key`.
+    """
+
+    connection: ConnectionSettings
+    topic: str
+    topic_id: str
+    partitions: int
+    key_column: str | None = None
+
+    @classmethod
+    def of(
+        cls,
+        info: TopicInfo,
+        connection: ConnectionSettings,
+        key_column: str | None = None,
+        producer: Mapping[str, Any] | None = None,
+    ) -> WriteTarget:
+        """Returns the target for a topic's current metadata. `producer` has further settings for the producers.
+
+        Raises:
+            ConfigError: A setting is invalid or would break the exactly-once guarantee.
+        """
+        settings = ProducerConfig.normalize(producer or {}) | ProducerConfig.normalize(connection)
+        config = ProducerConfig.parse(settings)
+        if not config.enable_idempotence:
+            raise ConfigError(
+                "The write requires idempotent producers with acks=all. Remove the conflicting settings from "
+                "producer_config."
+            )
+        if callable(config.partitioner) or config.value_serializer is not None or config.key_serializer is not None:
+            raise ConfigError(
+                "producer_config cannot contain a partitioner or serializer function. Use key_column or partition.by "
+                "to choose partitions, and serialize the values in the dataset."
+            )
+        return cls(settings, info.name, info.topic_id.hex(), len(info.partitions), key_column)
+
+    def check(self, info: TopicInfo) -> None:
+        """Raises `UnknownTopicOrPartition` if the name now belongs to another topic."""
+        if info.topic_id.hex() != self.topic_id:
+            raise UnknownTopicOrPartition(
+                f"Topic {self.topic!r} was deleted and recreated during the write. Write the dataset again."
+            )
+
+
+class RowsWritten(NamedTuple):
+    """The result of `RowWriter.write`.
+
+    Attributes:
+        rows: The number of rows. Each of them was written once and is committed.
+        deleted: The number of rows that an earlier call wrote to partitions which have since deleted all of them.
+    """
+
+    rows: int
+    deleted: int
+
+
+class RowWriter:
+    """Writes rows to a topic. One thread at a time may write, and any thread may call `stop`."""
+
+    def __init__(self, target: WriteTarget) -> None:
+        self._target = target
+        self._config = ProducerConfig.parse(target.connection)
+        self._driver = BlockingDriver(self._config, "rayqueue-writer")
+        self._attempt: _Attempt | None = None
+
+    def write(self, producer_id: int, rows: Rows, partition: int | None = None) -> RowsWritten:
+        """Writes each row exactly once, even if the same work was started before or is running elsewhere.
+
+        Args:
+            producer_id: The id from `task_producer_id` or `named_producer_id`. No other work may use it.
+            rows: Returns all rows as tables for `Producer.produce_batch`. Each call must return the rows in the same
+                order, but the boundaries between the tables may differ.
+            partition: The partition for all rows, or None to use keys and stripes.
+
+        Raises:
+            SchemaMismatch: Rows do not match the topic's schema. Earlier rows may have been written.
+            RecordTooLarge: A row is too large. Earlier rows may have been written.
+            UnknownTopicOrPartition: The topic was deleted.
+            RayQueueError: The write failed. Another call with the same id continues it.
+        """
+        driver = self._driver
+        most_written, attempts_without_progress = -1, 0
+        while True:
+            progress = driver.run(self._describe_producer(producer_id), self._config.delivery_timeout_ms / 1000)
+            next_sequences = {number: result.next_sequence for number, result in enumerate(progress)}
+            written = sum(next_sequences.values())
+            attempts_without_progress = 0 if written > most_written else attempts_without_progress + 1
+            most_written = max(most_written, written)
+            self._attempt = attempt = _Attempt(self._target, FixedIdentity(producer_id, next_sequences))
+            try:
+                driver.check_usable()  # `stop` may have missed the new attempt.
+                outcome = attempt.write(rows, partition)
+            finally:
+                attempt.close(0)
+            if isinstance(outcome, int):
+                return RowsWritten(outcome, sum(result.next_sequence for result in progress if result.deleted))
+            can_resume = outcome.retriable or isinstance(outcome, (OutOfOrderSequence, DeliveryTimeout))
+            if not can_resume or attempts_without_progress >= MAX_ATTEMPTS_WITHOUT_PROGRESS:
+                raise outcome
+            log.info("Resuming the write to topic %s after an error: %s", self._target.topic, outcome)
+            driver.run(driver.scheduler.sleep(driver.network.backoff(attempts_without_progress)))
+
+    async def _describe_producer(self, producer_id: int) -> list[ProducerResult]:
+        """Returns the committed progress of a producer in each partition."""
+        target, metadata = self._target, self._driver.metadata
+        info = await metadata.topic(target.topic)
+        target.check(info)
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[ProducerResult]:
+            request = DescribeProducersRequest([ProducerQuery(q.topic_id, q.partition, producer_id) for q in batch])
+            return (await metadata.network.call(leader, DESCRIBE_PRODUCERS, request)).results
+
+        queries = [PartitionQuery(target.topic, number, None, info.topic_id) for number in range(target.partitions)]
+        return await metadata.query_leaders(queries, send)
+
+    def stop(self) -> None:
+        """Makes `write` raise a `RayQueueError`, even while it waits for the cluster."""
+        self._driver.close()
+        if self._attempt is not None:
+            self._attempt.close(0)
+
+    def __enter__(self) -> RowWriter:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._driver.close()
+
+
+class _Attempt(Producer):
+    """A producer with a fixed identity that makes one pass over the rows."""
+
+    _identity: FixedIdentity
+
+    def __init__(self, target: WriteTarget, identity: FixedIdentity) -> None:
+        self._target = target
+        self._identity = identity
+        self._futures: deque[BatchFuture] = deque()
+        super().__init__(target.connection)
+
+    def write(self, rows: Rows, partition: int | None) -> int | RayQueueError:
+        """Returns the number of rows, or the error that ended the attempt.
+
+        Errors of `rows` are raised instead. They can have the same types, but another attempt would not help.
+        """
+        target, count = self._target, 0
+        try:
+            topic, _ = self._call(partial(self._core.find_topic, target.topic, target.partitions - 1))
+            target.check(topic.info)
+        except RayQueueError as error:
+            return error
+        router = RowRouter(topic, target.partitions, self._identity, partition)
+        for table in rows():
+            try:
+                count += self._send(topic, router, table)
+            except RayQueueError as error:
+                return error
+        return next(filter(None, (future.exception() for future in self._futures)), count)
+
+    def _send(self, topic: ProducerTopic, router: RowRouter, table: Any) -> int:
+        batch = topic.convert_table(table, self._target.key_column)
+        for rows, destination in router.route(batch):
+            self._futures.append(self._append_table(topic.name, self._core.split_table(topic, rows, destination)))
+            while self._futures and self._futures[0].done():
+                self._futures.popleft().result()
+        return int(batch.num_rows)
+
+
+# Finding the records of a write
+
+
+class TopicWrite(NamedTuple):
+    """The result of `write_topic`.
+
+    Attributes:
+        write_id: The id of the write, for use with `written_by`.
+        records: The number of records that were written.
+        written: The offsets of those records.
+    """
+
+    write_id: int
+    records: int
+    written: TopicRange
+
+
+def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
+    """Finds the records that one call of `write_topic` wrote, even if that call failed or is still running.
+
+    To read a topic without those records, use the range `topic_range(topic) - written_by(topic, write_id)`.
+
+    Args:
+        topic: The name of the topic.
+        write_id: The id from `TopicWrite` or `WriteFailed`. `write_topic` also logs it when it starts.
+        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
+
+    Returns:
+        The offsets of the records, excluding those that retention or compaction has removed.
+
+    Raises:
+        UnknownTopicOrPartition: The topic does not exist.
+        ConfigError: The write id is invalid.
+    """
+    with connect(settings) as (client, _):
+        return find_written(client, client.topic(topic, refresh=True), write_id, {})
+
+
+def find_written(client: MetadataClient, info: TopicInfo, write_id: int, starts: Mapping[int, int]) -> TopicRange:
+    """Returns the offsets of the committed records of a write.
+
+    Args:
+        client: The client that queries the leaders.
+        info: The topic.
+        write_id: The id of the write.
+        starts: The offset at which the search starts in each partition. The default is the start of the log.
+    """
+    first, last = producer_id_range(write_id)
+
+    def build_request(queries: list[PartitionQuery]) -> FindWrittenRequest:
+        return FindWrittenRequest([WrittenQuery(q.topic_id, q.partition, first, last, q.argument) for q in queries])
+
+    pending = {partition: starts.get(partition, 0) for partition in range(len(info.partitions))}
+    intervals: dict[int, list[Interval]] = {partition: [] for partition in pending}
+    while pending:
+        queries = [PartitionQuery(info.name, partition, start, info.topic_id) for partition, start in pending.items()]
+        results = dict(zip(pending, client.query_leaders(FIND_WRITTEN, queries, build_request), strict=True))
+        for partition, result in results.items():
+            intervals[partition] += result.intervals
+        pending = {partition: result.next_offset for partition, result in results.items() if result.next_offset >= 0}
+    return TopicRange(info.name, intervals, info.topic_id.hex())
