@@ -67,7 +67,13 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Api
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema, parse_typed_schema, serialize_schema
+from rayqueue.protocol.schemas import (
+    DEFAULT_SCHEMA,
+    data_fields,
+    deserialize_schema,
+    parse_typed_schema,
+    serialize_schema,
+)
 from rayqueue.raft import messages as raft
 from rayqueue.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.raft.storage import RaftStorage
@@ -617,5 +623,5 @@ class ArrowSchemas:
             types.is_large_binary,
             types.is_fixed_size_binary,
         )
-        fields = [field for field in deserialize_schema(log_schema) if field.name != "timestamp"]
+        fields = data_fields(deserialize_schema(log_schema))
         return {field.name: any(is_type(field.type) for is_type in key_types) for field in fields}

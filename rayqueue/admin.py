@@ -135,7 +135,7 @@ class AdminClient:
             InvalidTopic: The name is invalid.
             InvalidPartitions: The number of partitions is out of range.
             InvalidReplicationFactor: The replication factor is below 1 or above the number of brokers.
-            SchemaMismatch: The schema has an unsupported type or a reserved column name.
+            SchemaMismatch: The schema has an unsupported type or a repeated column name.
             ConfigError: A setting is unknown or invalid.
             RequestTimeout: A leader was not ready within 30 seconds. The topic may have been created.
         """

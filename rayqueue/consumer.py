@@ -267,7 +267,8 @@ class Consumer:
             A table that is empty if the timeout expired. Its columns are `topic` (string), `partition` (int32),
                 `offset` (int64) and `timestamp` (timestamp[ms, UTC]). For an untyped topic, they are followed by `key`
                 (binary), `headers` (map of string to binary) and `value` (binary). For a typed topic, they are followed
-                by the topic's columns.
+                by the topic's columns. If the topic has a column with one of the first four names, the metadata column
+                gets a leading underscore, as in `_timestamp`.
 
         Raises:
             SchemaMismatch: The topic does not have one of the requested columns.

@@ -235,9 +235,11 @@ class Producer(BaseProducer[BlockingDriver]):
             topic: The name of the topic.
             data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, dict of NumPy arrays, list of dicts, or
                 any object with the Arrow stream interface. For a typed topic, it has the topic's columns. For an
-                untyped topic, it has a `value` column and optionally `key`, `headers` and `timestamp`. The columns
-                `topic`, `partition`, `offset` and `timestamp_type` are ignored. Serializers apply only to a list of
-                dicts. The further dimensions of a NumPy array become nested lists.
+                untyped topic, it has a `value` column and optionally `key`, `headers` and `timestamp`. The metadata
+                columns `topic`, `partition`, `offset` and `timestamp_type` are ignored, and `timestamp` sets the record
+                timestamps. If a typed topic has its own column with such a name, the metadata column has a leading
+                underscore. Serializers apply only to a list of dicts. The further dimensions of a NumPy array become
+                nested lists.
             key_column: For an untyped topic, the column to use as the key instead of `key`.
             partition: The partition for all rows, regardless of their keys. By default the partitioner chooses.
 

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -169,9 +170,7 @@ def consume(
             writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
         else:
             formatter = format_json if output_format == "json" else formatter or compile_format(r"%v\n")
-            writer = LineWriter(
-                output_file, mode, formatter, lambda topic: client.topic(topic).key_column, group is not None
-            )
+            writer = LineWriter(output_file, mode, formatter, partial(_key_column, client), group is not None)
 
         if available == 0 and not exit_at_end and count != 0 and sys.stderr.isatty():
             output.info("Waiting for records. Press Ctrl-C to exit.")
@@ -233,15 +232,14 @@ def _fsync(path: Path) -> None:
 
 def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
-    import pyarrow as pa
+    from rayqueue.client.tables import DEFAULT_TABLE_SCHEMA, TopicLayout
 
-    from rayqueue.client.descriptions import user_schema
-    from rayqueue.client.tables import DEFAULT_TABLE_SCHEMA
+    return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else TopicLayout(client.topic(topic)).table_schema
 
-    columns = None if topic.startswith("^") else user_schema(client.topic(topic))
-    if columns is None:
-        return DEFAULT_TABLE_SCHEMA
-    return pa.schema([*map(DEFAULT_TABLE_SCHEMA.field, ("topic", "partition", "offset", "timestamp")), *columns])
+
+def _key_column(client: MetadataClient, topic: str) -> str | None:
+    info = client.topic(topic)
+    return info.key_column if info.typed else None
 
 
 def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -> int:
@@ -327,7 +325,7 @@ def _copy(
 
 def _next_offsets(table: pa.Table) -> dict[TopicPartition, int]:
     """Return the offset after the last record of each partition in the table."""
-    positions = table.select(["topic", "partition", "offset"]).unify_dictionaries()
+    positions = table.select([0, 1, 2]).rename_columns(["topic", "partition", "offset"]).unify_dictionaries()
     last = positions.group_by(["topic", "partition"]).aggregate([("offset", "max")]).to_pylist()
     return {TopicPartition(row["topic"], row["partition"]): row["offset_max"] + 1 for row in last}
 
@@ -336,7 +334,7 @@ class LineWriter:
     """Writes formatted records to a file or to standard output."""
 
     def __init__(
-        self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str], sync: bool
+        self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str | None], sync: bool
     ) -> None:
         """Open the output.
 
@@ -344,7 +342,7 @@ class LineWriter:
             path: The file, or `None` for standard output.
             mode: The mode in which to open the file.
             formatter: Formats one record.
-            key_column: Returns the key column of a typed topic.
+            key_column: Returns the key column of a topic. See `table_records`.
             sync: Whether to fsync a regular file after each write, because its records are committed afterwards.
         """
         self._sync = sync and path is not None and not _is_stream(path)

@@ -22,8 +22,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.cli.options import unescape
-from rayqueue.client.tables import CONVERSION_ERRORS
-from rayqueue.protocol.schemas import RESERVED_COLUMNS, leaf_types
+from rayqueue.client.tables import CONVERSION_ERRORS, LEADING_COLUMNS
+from rayqueue.protocol.schemas import leaf_types
 
 
 class Record(NamedTuple):
@@ -88,30 +88,26 @@ def format_json(record: Record) -> bytes:
     return _encode_json(fields) + b"\n"
 
 
-def table_records(table: pa.Table, key_column: Callable[[str], str] | None = None) -> Iterator[Record]:
+def table_records(table: pa.Table, key_column: Callable[[str], str | None]) -> Iterator[Record]:
     """Convert a table from `Consumer.consume_arrow` to records.
 
     Args:
-        table: The records. It can combine several topics that have the same columns.
-        key_column: Returns the key column of a typed topic, or "" if it has none. Without this function, the records
-            of typed topics have no key.
+        table: The records, with all columns. It can combine several topics that have the same columns.
+        key_column: Returns the key column of a typed topic, "" if it has none, or `None` for an untyped topic.
     """
-
-    def column(name: str) -> list[Any]:
-        return table[name].to_pylist() if name in table.column_names else [None] * table.num_rows
-
-    topics, keys = column("topic"), column("key")
-    if "key" in table.column_names:  # A typed topic cannot have a column with this name.
-        values = column("value")
+    topics, partitions, offsets = (table.column(index).to_pylist() for index in range(3))
+    timestamps = table.column(3).cast(pa.int64()).to_pylist()
+    key_columns = {topic: key_column(topic) for topic in set(topics)}
+    nulls = [None] * table.num_rows
+    if None in key_columns.values():
+        keys, values, headers = (table[name].to_pylist() for name in ("key", "value", "headers"))
     else:
-        names = [name for name in table.column_names if name not in RESERVED_COLUMNS]
+        names = table.column_names[LEADING_COLUMNS:]
         rows = zip(*(_json_column(table[name]) for name in names), strict=True)
-        values = [dict(zip(names, row, strict=True)) for row in rows]
-        if key_column is not None:
-            key_values = {topic: column(key_column(topic)) for topic in set(topics)}
-            keys = [key_values[topic][index] for index, topic in enumerate(topics)]
-    timestamps = table["timestamp"].cast(pa.int64()).to_pylist()
-    return map(Record, topics, column("partition"), column("offset"), timestamps, keys, values, column("headers"))
+        values, headers = [dict(zip(names, row, strict=True)) for row in rows], nulls
+        key_values = {topic: table[name].to_pylist() if name else nulls for topic, name in key_columns.items()}
+        keys = [key_values[topic][index] for index, topic in enumerate(topics)]
+    return map(Record, topics, partitions, offsets, timestamps, keys, values, headers)
 
 
 def _to_bytes(value: Any) -> bytes:

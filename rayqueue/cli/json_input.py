@@ -23,11 +23,11 @@ import pyarrow.json
 
 from rayqueue.client.coercion import exact_array
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE, leaf_types
+from rayqueue.protocol.schemas import TIMESTAMP_TYPE, leaf_types, metadata_column
 
 Converter = Callable[[Any], Any]
 
-# Fields of a record as printed by `topic consume --json`. Only `value` and `timestamp` can also occur in a plain row.
+# Fields of a record as printed by `topic consume --json`.
 _METADATA_FIELDS = frozenset({"topic", "partition", "offset", "key", "headers"})
 _RECORD_FIELDS = _METADATA_FIELDS | {"value", "timestamp"}
 
@@ -59,12 +59,13 @@ def parse_rows(chunk: bytes, schema: pa.Schema, first_line: int, key_column: str
 
     rows = _decode_lines(chunk, schema, first_line, key_column)
     table = pa.table([_build_column(rows, field, _converter(field.type)) for field in schema], schema=schema)
-    without_timestamp = [number for number, row in rows.items() if "timestamp" not in row]
+    timestamp_column = metadata_column("timestamp", schema.names)
+    without_timestamp = [number for number, row in rows.items() if timestamp_column not in row]
     if len(without_timestamp) == len(rows):
         return table
     if without_timestamp:
         raise SchemaMismatch(f"Line {without_timestamp[0]} has no timestamp. Either all lines or none must have one.")
-    field = pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)
+    field = pa.field(timestamp_column, TIMESTAMP_TYPE, nullable=False)
     return table.append_column(field, _build_column(rows, field, _record_timestamp))
 
 
@@ -101,7 +102,8 @@ def _decode_lines(chunk: bytes, schema: pa.Schema, first_line: int, key_column: 
     # A decimal column can have more digits than a float.
     has_decimals = any(map(pa.types.is_decimal, leaf_types(pa.struct(schema))))
     decode = msgspec.json.Decoder(float_hook=decimal.Decimal if has_decimals else None).decode
-    known = {*schema.names, "timestamp"}
+    timestamp_column = metadata_column("timestamp", schema.names)
+    known = {*schema.names, timestamp_column}
     rows = {}
     for number, line in enumerate(chunk.split(b"\n"), first_line):
         if not line.strip():
@@ -115,7 +117,7 @@ def _decode_lines(chunk: bytes, schema: pa.Schema, first_line: int, key_column: 
         if not isinstance(row, dict):
             raise SchemaMismatch(f"Line {number} is not a JSON object with the topic's columns.")
         if _is_record(row, schema):
-            row = _row_from_record(row, number, key_column)
+            row = _row_from_record(row, number, key_column, timestamp_column)
         if not row.keys() <= known:
             name = next(name for name in row if name not in known)
             similar = difflib.get_close_matches(name, schema.names, n=1, cutoff=0.5)
@@ -129,10 +131,14 @@ def _is_record(line: dict[str, Any], schema: pa.Schema) -> bool:
     """Return whether a line is a record whose `value` holds the columns, rather than a plain row."""
     if "value" not in line or not line.keys() <= _RECORD_FIELDS:
         return False
-    return not _METADATA_FIELDS.isdisjoint(line) or ("value" not in schema.names and isinstance(line["value"], dict))
+    other_fields, value = line.keys() - schema.names, line["value"]
+    if other_fields & _METADATA_FIELDS:
+        return True
+    is_printed_record = line.keys() == _RECORD_FIELDS and isinstance(value, dict) and list(value) == schema.names
+    return is_printed_record or ("value" in other_fields and isinstance(value, dict))
 
 
-def _row_from_record(record: dict[str, Any], number: int, key_column: str) -> dict[str, Any]:
+def _row_from_record(record: dict[str, Any], number: int, key_column: str, timestamp_column: str) -> dict[str, Any]:
     """Return the columns and the timestamp of a record. Its key goes into the key column."""
     row, key = record["value"], record.get("key")
     if not isinstance(row, dict):
@@ -146,7 +152,7 @@ def _row_from_record(record: dict[str, Any], number: int, key_column: str) -> di
             f"Line {number}: the key {key!r:.60} differs from {row[key_column]!r:.60} in the key column {key_column!r}."
         )
     if "timestamp" in record:
-        row["timestamp"] = record["timestamp"]
+        row[timestamp_column] = record["timestamp"]
     return row
 
 

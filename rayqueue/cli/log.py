@@ -143,22 +143,25 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     import pyarrow as pa
 
     from rayqueue.cli.formatting import table_records
+    from rayqueue.client.tables import LEADING_COLUMNS, MetadataColumns
     from rayqueue.protocol.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
+    from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 
-    header = batch.header
+    header, count = batch.header, batch.rows.num_rows
     table = pa.Table.from_batches([batch.rows])
-    count = table.num_rows
-    if not header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
-        table = table.append_column(
-            "offset", pa.array(range(header.base_offset, header.base_offset + count), pa.int64())
-        )
-    if header.attributes & LOG_APPEND_TIME:
-        timestamps = pa.array([header.max_timestamp] * count, pa.int64())
-        table = table.set_column(table.schema.get_field_index("timestamp"), "timestamp", timestamps)
+    offsets = range(header.base_offset, header.base_offset + count)
+    if header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
+        offsets, table = table.column(-1), table.remove_column(table.num_columns - 1)
+    timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(-1)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
-    table = table.append_column("topic", pa.array([topic] * count, pa.string()))
-    return table_records(table.append_column("partition", pa.array([partition] * count, pa.int32())))
+    names = table.column_names[:-1]
+    records = pa.table(
+        [[topic] * count, [partition] * count, offsets, timestamps, *table.columns[:-1]],
+        [*MetadataColumns.beside(names)[:LEADING_COLUMNS], *names],
+    )
+    # A segment does not store the key column of a typed topic.
+    return table_records(records, lambda _: None if table.schema.equals(DEFAULT_SCHEMA) else "")
 
 
 @log_commands.command()

@@ -357,10 +357,4 @@ def _send_rows(
     for first, chunk in _read_chunks(stream):
         if not chunk.strip():
             continue
-        table = parse_rows(chunk, schema, first, key_column)
-        if partition is None:
-            yield producer.produce_batch(topic, table)
-            continue
-        for row in table.to_pylist():  # `produce_batch` cannot target a partition.
-            timestamp = row.pop("timestamp", None)
-            yield producer.produce(topic, row, partition=partition, timestamp=timestamp)
+        yield producer.produce_batch(topic, parse_rows(chunk, schema, first, key_column), partition=partition)

@@ -11,8 +11,9 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.client.tables import LEADING_COLUMNS, MetadataColumns
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, RESERVED_COLUMNS
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 
 _ALIASES = {
     "text": "string",
@@ -121,16 +122,15 @@ def read_schema_file(path: str) -> pa.Schema | None:
 
 
 def _user_columns(schema: pa.Schema) -> pa.Schema | None:
-    """Remove the metadata and the columns that rayqueue adds to exported records.
+    """Remove the metadata, and the leading columns that rayqueue adds to exported records.
 
-    In a file from another source, a column such as `offset` is user data. It is kept, so that topic creation reports
-    the reserved name.
+    In a file from another source, a column such as `offset` or `timestamp` is user data, so it is kept.
     """
-    names, position_columns = set(schema.names), {"topic", "partition", "offset"}
-    if names - position_columns == set(DEFAULT_SCHEMA.names):
+    names = schema.names
+    if set(names) - set(MetadataColumns.beside(()).computed) == set(DEFAULT_SCHEMA.names):
         return None
-    removed = RESERVED_COLUMNS - {"key", "headers"} if position_columns <= names else {"timestamp"}
-    return pa.schema([field for field in schema if field.name not in removed])
+    is_export = tuple(names[:LEADING_COLUMNS]) == MetadataColumns.beside(names[LEADING_COLUMNS:])[:LEADING_COLUMNS]
+    return pa.schema(list(schema)[LEADING_COLUMNS if is_export else 0 :])
 
 
 def _schema_from_json(document: Any) -> pa.Schema:

@@ -27,14 +27,12 @@ import pyarrow.compute as pc
 
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.serialization import Serializer, check_timestamp, timestamp_ms
+from rayqueue.client.tables import MetadataColumns
 from rayqueue.errors import SchemaMismatch, SerializationError
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, leaf_types, nulls, plain_type
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, data_fields, leaf_types, nulls, plain_type
 
 # The exceptions with which Arrow and the converters of this module reject a value.
 CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, OverflowError)
-
-# A consumer adds these columns. Ignoring them lets you produce a table that you have read from another topic.
-IGNORED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp_type"})
 
 _Converter = Callable[[Any], Any]
 
@@ -251,7 +249,7 @@ class RowValidator:
 
     def __init__(self, schema: pa.Schema, topic: str) -> None:
         self._topic = topic
-        self._types = {field.name: field.type for field in schema if field.name != "timestamp"}
+        self._types = {field.name: field.type for field in data_fields(schema)}
         self._checks = [(name, schema.field(name).nullable, _size_check(kind)) for name, kind in self._types.items()]
 
     def validate(self, row: Any) -> tuple[dict[str, Any], int]:
@@ -529,6 +527,8 @@ class TableConverter:
     ) -> None:
         self._schema = schema
         self._fields = {field.name: field for field in schema}
+        self._metadata_columns = MetadataColumns.beside(schema.names[:-1])
+        self._timestamp_column = self._metadata_columns.timestamp
         self._topic = topic
         self._typed = typed
         self._key_serializer = None if typed else key_serializer
@@ -559,7 +559,7 @@ class TableConverter:
         arrays = []
         for name, field in self._fields.items():
             column = columns.get(name)
-            if name == "timestamp":
+            if name == self._timestamp_column:
                 arrays.append(self._timestamps(column, rows, now_ms))
             elif column is not None:
                 arrays.append(_combine_chunks(cast_column(column, field, self._topic)))
@@ -618,7 +618,7 @@ class TableConverter:
         for name, (_, column) in zip(names, columns, strict=True):
             kind = self._fields[name].type if name in self._fields else None
             try:
-                arrays.append(convert(column, None if name == "timestamp" else kind))
+                arrays.append(convert(column, None if name == self._timestamp_column else kind))
             except CONVERSION_ERRORS as error:
                 target = "Arrow" if kind is None else kind
                 raise SchemaMismatch(
@@ -694,7 +694,7 @@ class TableConverter:
         columns = []
         for name in names:
             values = [row.get(name) for row in rows]
-            convert = timestamp_ms if name == "timestamp" else self._serializer_of(name, key_column)
+            convert = timestamp_ms if name == self._timestamp_column else self._serializer_of(name, key_column)
             columns.append((name, values if convert is None else [_apply(convert, value) for value in values]))
         return self._from_arrays(columns, exact_array)
 
@@ -718,7 +718,7 @@ class TableConverter:
         """Returns the columns to write, by their names in the topic."""
         columns: dict[str, pa.ChunkedArray] = {}
         for name, column in zip(table.schema.names, table.columns, strict=True):
-            is_label = name in IGNORED_COLUMNS or name.startswith(_UNNAMED_INDEX_PREFIX)
+            is_label = self._is_position(name, column.type) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:
                 continue
             if name in columns:
@@ -740,6 +740,17 @@ class TableConverter:
                 "has it."
             )
         return columns
+
+    def _is_position(self, name: str, kind: pa.DataType) -> bool:
+        """Returns whether a column can be one that a consumer has added, such as `offset`.
+
+        Ignoring those columns lets you produce a table that you have read from another topic.
+        """
+        if name not in self._metadata_columns.computed:
+            return False
+        kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+        has_expected_type = _is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
+        return bool(pa.types.is_null(kind) or has_expected_type(kind))
 
     def _move_key_column(self, columns: dict[str, pa.ChunkedArray], key_column: str) -> None:
         if key_column not in columns:
@@ -768,11 +779,13 @@ class TableConverter:
                 # Rounding in UTC avoids errors for local times that are ambiguous at the end of daylight saving time.
                 column = column.cast(pa.timestamp(column.type.unit, "UTC"))
                 column = pc.floor_temporal(column, unit="millisecond").cast(TIMESTAMP_TYPE)
-        except pa.ArrowException as error:
+            column = cast_column(column, pa.field(self._timestamp_column, TIMESTAMP_TYPE), self._topic)
+        except (pa.ArrowException, SchemaMismatch) as error:
             raise SchemaMismatch(
-                f"Cannot convert column 'timestamp' from {column.type} to {TIMESTAMP_TYPE}: {error}"
+                f"Column {self._timestamp_column!r} sets the timestamps of the records in topic {self._topic!r}, but "
+                f"its {column.type} values are not times or milliseconds since the epoch. To store the column "
+                "unchanged, create a topic whose schema includes it."
             ) from error
-        column = cast_column(column, self._fields["timestamp"].with_nullable(True), self._topic)
         if column.null_count:
             column = column.fill_null(pa.scalar(now_ms, TIMESTAMP_TYPE))
         if rows:

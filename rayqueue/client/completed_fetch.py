@@ -31,7 +31,6 @@ from rayqueue.protocol.batch_header import (
     count_valid_entries,
 )
 from rayqueue.protocol.batches import (
-    OFFSET_COLUMN,
     check_crc,
     decode,
     message_size,
@@ -201,7 +200,7 @@ class CompletedFetch:
     def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
         columns = decoded.columns
         if sparse and columns is not None:
-            columns = (*columns, OFFSET_COLUMN)
+            columns = (*columns, decoded.layout.metadata_columns.offset)
         origin, entries = self._fields[0][_POSITION], unpack_entries(self._entries)
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
@@ -314,7 +313,8 @@ class DecodedBatches:
 
     @cached_property
     def timestamps(self) -> Sequence[int]:
-        return [time for batch in self.batches for time in batch.column("timestamp").view(pa.int64()).to_pylist()]
+        name = self.layout.metadata_columns.timestamp
+        return [time for batch in self.batches for time in batch.column(name).view(pa.int64()).to_pylist()]
 
     @cached_property
     def keys(self) -> Any:

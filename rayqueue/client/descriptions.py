@@ -20,7 +20,7 @@ from rayqueue.protocol.groups import (
     assigned_partitions,
 )
 from rayqueue.protocol.replica import LogDescription
-from rayqueue.protocol.schemas import deserialize_schema
+from rayqueue.protocol.schemas import data_fields, deserialize_schema
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
@@ -480,7 +480,7 @@ def user_schema(topic: TopicInfo) -> pa.Schema | None:
     """Returns the columns of a typed topic without the log's `timestamp`, or `None` for an untyped topic."""
     if not topic.typed:
         return None
-    return pa.schema([column for column in deserialize_schema(topic.schema) if column.name != "timestamp"])
+    return pa.schema(data_fields(deserialize_schema(topic.schema)))
 
 
 def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:

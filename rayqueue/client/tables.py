@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,21 +13,43 @@ import pyarrow as pa
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.protocol.batches import Offsets
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema, leaf_types
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema, leaf_types, metadata_column
 
-_LEADING_FIELDS = (
-    pa.field("topic", pa.string(), nullable=False),
-    pa.field("partition", pa.int32(), nullable=False),
-    pa.field("offset", pa.int64(), nullable=False),
-    pa.field("timestamp", TIMESTAMP_TYPE, nullable=False),
-)
-# A table has this column only if it is requested by name.
-_TIMESTAMP_TYPE_FIELD = pa.field("timestamp_type", pa.int32(), nullable=False)
+
+class MetadataColumns(NamedTuple):
+    """The names of the columns that a consumer adds to a topic's own columns.
+
+    A table starts with the first four. It has `timestamp_type` only if that column is requested by name.
+    """
+
+    topic: str
+    partition: str
+    offset: str
+    timestamp: str
+    timestamp_type: str
+
+    @classmethod
+    def beside(cls, columns: Collection[str]) -> MetadataColumns:
+        """Returns the names in a topic with the given columns. See `metadata_column`."""
+        return cls(*(metadata_column(name, columns) for name in cls._fields))
+
+    @property
+    def computed(self) -> tuple[str, ...]:
+        """The columns that are not stored in the log."""
+        return self.topic, self.partition, self.offset, self.timestamp_type
+
+    def fields(self) -> list[pa.Field]:
+        """Returns the fields of all five columns."""
+        types = (pa.string(), pa.int32(), pa.int64(), TIMESTAMP_TYPE, pa.int32())
+        return [pa.field(name, kind, nullable=False) for name, kind in zip(self, types, strict=True)]
+
+
+# The number of metadata columns at the start of a table with all columns.
+LEADING_COLUMNS = 4
 _UNTYPED_COLUMNS = ("key", "headers", "value")
-
-# The columns that are not stored in the log.
-COMPUTED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp_type"})
-DEFAULT_TABLE_SCHEMA = pa.schema([*_LEADING_FIELDS, *(DEFAULT_SCHEMA.field(name) for name in _UNTYPED_COLUMNS)])
+DEFAULT_TABLE_SCHEMA = pa.schema(
+    [*MetadataColumns.beside(()).fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
+)
 
 # The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
 CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError)
@@ -57,6 +79,7 @@ class TopicLayout:
         has_default_schema: Whether that is the schema of untyped topics.
         has_nanosecond_times: Whether a column contains the type `time64[ns]`, which Python cannot always represent.
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
+        metadata_columns: The names of the metadata columns, which differ from `value_columns`.
         table_schema: The schema of a table with all columns.
         schema_key: A value that is equal for topics whose tables can be concatenated.
     """
@@ -69,9 +92,10 @@ class TopicLayout:
         self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
         self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
         self.has_nanosecond_times = any(pa.time64("ns") in leaf_types(field.type) for field in self.log_schema)
-        typed_columns = [name for name in self.log_schema.names if name != "timestamp"]
-        self.value_columns = typed_columns if self.typed else list(_UNTYPED_COLUMNS)
-        self.table_schema = pa.schema([*_LEADING_FIELDS, *(self.log_schema.field(name) for name in self.value_columns)])
+        self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
+        self.metadata_columns = MetadataColumns.beside(self.value_columns)
+        leading_fields = self.metadata_columns.fields()[:LEADING_COLUMNS]
+        self.table_schema = pa.schema([*leading_fields, *map(self.log_schema.field, self.value_columns)])
         self.schema_key = info.schema if self.typed else b""
         self._projections: dict[tuple[str, ...] | None, Projection] = {}
 
@@ -84,7 +108,7 @@ class TopicLayout:
         key = None if columns is None else tuple(columns)
         if key not in self._projections:
             schema = select_fields(self.table_schema, key, f"Topic {self.topic!r}")
-            stored = tuple(name for name in schema.names if name not in COMPUTED_COLUMNS)
+            stored = tuple(name for name in schema.names if name not in self.metadata_columns.computed)
             self._projections[key] = Projection(schema, None if len(stored) == len(self.log_schema) else stored)
         return self._projections[key]
 
@@ -93,7 +117,8 @@ def select_fields(table_schema: pa.Schema, columns: Sequence[str] | None, owner:
     """Returns the schema of the given columns, or raises a `SchemaMismatch` that names `owner`."""
     if columns is None:
         return table_schema
-    fields = {field.name: field for field in (*table_schema, _TIMESTAMP_TYPE_FIELD)}
+    metadata_fields = MetadataColumns.beside(table_schema.names[LEADING_COLUMNS:]).fields()
+    fields = {field.name: field for field in (*table_schema, *metadata_fields)}
     if missing := [name for name in columns if name not in fields]:
         similar = difflib.get_close_matches(missing[0], fields, n=1)
         hint = f" Did you mean {similar[0]!r}?" if similar else ""
@@ -157,10 +182,15 @@ class TableBuilder:
 
     def _build_piece(self, rows: PartitionRows, projection: Projection) -> pa.Table:
         stored = None if projection.stored == () else pa.Table.from_batches(rows.batches)
-        constants = {"topic": rows.layout.topic, "partition": rows.partition, "timestamp_type": rows.timestamp_type}
+        names = rows.layout.metadata_columns
+        constants = {
+            names.topic: rows.layout.topic,
+            names.partition: rows.partition,
+            names.timestamp_type: rows.timestamp_type,
+        }
         arrays = []
         for field in projection.schema:
-            if field.name == "offset":
+            if field.name == names.offset:
                 arrays.append(self._offsets(rows.offsets))
             elif field.name in constants:
                 arrays.append(self._constant(field, constants[field.name], len(rows.offsets)))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -23,7 +24,7 @@ from ray.data.datasource import Datasource, ReadTask
 from rayqueue.client.arguments import column_names
 from rayqueue.client.metadata import PartitionQuery
 from rayqueue.client.partitioner import Int64Array
-from rayqueue.client.tables import COMPUTED_COLUMNS, TopicLayout
+from rayqueue.client.tables import MetadataColumns, TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader
@@ -83,8 +84,9 @@ def read_topic(
         start_offset: The first record to read. See `topic_range` for the accepted values.
         end_offset: The first record not to read. See `topic_range` for the accepted values.
         columns: The columns to return, in this order. Other columns are not decoded. The default for a typed topic is
-            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. The default for an untyped topic is the
-            columns of `ray.data.read_kafka`.
+            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. A metadata column gets a leading
+            underscore if the topic has a column with its name. The default for an untyped topic is the columns of
+            `ray.data.read_kafka`.
         group_id: The consumer group that the position `"committed"` refers to.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records.
@@ -112,7 +114,7 @@ def read_topic(
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout = TopicLayout(info)
         schema = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names).schema
-        intervals, column_bytes = measure_range(client, offsets, layout.log_schema, on_missing)
+        intervals, column_bytes = measure_range(client, offsets, layout, on_missing)
         brokers = client.metadata.brokers
     if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
         by_node = {ANY_NODE: intervals}
@@ -120,7 +122,7 @@ def read_topic(
         nodes = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
         by_node = assign_nodes(intervals, replica_nodes(info.partitions, brokers, nodes), nodes)
     sources = {
-        node: TopicDatasource(offsets, assigned, connection, schema, column_bytes, on_missing)
+        node: TopicDatasource(offsets, assigned, connection, layout.metadata_columns, schema, column_bytes, on_missing)
         for node, assigned in by_node.items()
     }
     return _create_dataset(sources, override_num_blocks, concurrency, ray_options)
@@ -200,7 +202,7 @@ class Split(NamedTuple):
 
 
 def measure_range(
-    client: MetadataClient, offsets: TopicRange, log_schema: pa.Schema, on_missing: OnMissing
+    client: MetadataClient, offsets: TopicRange, layout: TopicLayout, on_missing: OnMissing
 ) -> tuple[list[MeasuredInterval], dict[str, float]]:
     """Asks the leaders for the split points of a range.
 
@@ -220,7 +222,7 @@ def measure_range(
 
     queries = [PartitionQuery(offsets.topic, partition, (start, end)) for partition, start, end in slices]
     intervals = []
-    total_bytes, total_records = np.zeros(len(log_schema)), 0
+    total_bytes, total_records = np.zeros(len(layout.log_schema)), 0
     for requested, result in zip(slices, client.query_leaders(MEASURE, queries, build_request), strict=True):
         check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
         if records := result.records[-1]:
@@ -228,8 +230,9 @@ def measure_range(
             intervals.append(MeasuredInterval(requested.partition, *columns))
             total_bytes += records * np.array(result.widths)
             total_records += records
-    computed = {"offset": 8, "partition": 4, "timestamp_type": 4, "topic": 4 + len(offsets.topic.encode())}
-    return intervals, computed | dict(zip(log_schema.names, total_bytes / max(1, total_records), strict=True))
+    names = layout.metadata_columns
+    computed = {names.offset: 8, names.partition: 4, names.timestamp_type: 4, names.topic: 4 + len(layout.topic)}
+    return intervals, computed | dict(zip(layout.log_schema.names, total_bytes / max(1, total_records), strict=True))
 
 
 def replica_nodes(
@@ -303,6 +306,7 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         offsets: The whole range.
         intervals: The intervals that this datasource reads.
         connection: The settings of the tasks' consumers.
+        metadata_columns: The names of the topic's metadata columns.
         schema: The schema of the blocks.
         column_bytes: The average number of bytes that a record takes in each column.
         on_missing: What to do if retention deletes part of the range.
@@ -316,6 +320,7 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         offsets: TopicRange,
         intervals: Sequence[MeasuredInterval],
         connection: ConnectionSettings,
+        metadata_columns: MetadataColumns,
         schema: pa.Schema,
         column_bytes: Mapping[str, float],
         on_missing: OnMissing,
@@ -324,6 +329,7 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         self._offsets = offsets
         self._intervals = intervals
         self._connection = connection
+        self._metadata_columns = metadata_columns
         self._schema = schema
         self._column_bytes = column_bytes
         self._on_missing = on_missing
@@ -349,7 +355,14 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         for split in split_intervals(self._intervals, parallelism) or [Split([], 0, 0)]:
             offsets = self._offsets.part(split.slices)
             reader = _SplitReader(
-                offsets, split.records, self._connection, list(columns), schema, self._on_missing, table_rows
+                offsets,
+                split.records,
+                self._connection,
+                self._metadata_columns,
+                list(columns),
+                schema,
+                self._on_missing,
+                table_rows,
             )
             metadata = BlockMetadata(
                 num_rows=split.records,
@@ -385,6 +398,7 @@ class _SplitReader:
     offsets: TopicRange
     records: int
     connection: ConnectionSettings
+    metadata_columns: MetadataColumns
     columns: list[str]
     schema: pa.Schema
     on_missing: OnMissing
@@ -396,12 +410,14 @@ class _SplitReader:
         elif not self.columns:
             yield pa.table({_STUB_COLUMN: pa.nulls(self.records)})
         else:
-            with RangeReader(self.connection, self.on_missing) as reader:
-                for table in rebatch(reader.read(self.offsets, self.columns), self.table_rows):
+            with closing(RangeReader(self.connection, self.on_missing)) as reader:
+                for table in rebatch(
+                    reader.read(self.offsets, self.columns), self.table_rows, self.metadata_columns.computed
+                ):
                     yield table.rename_columns(self.schema.names)
 
 
-def rebatch(tables: Iterable[pa.Table], rows: int) -> Iterator[pa.Table]:
+def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) -> Iterator[pa.Table]:
     """Yields tables of exactly `rows` rows, and a last one that may be shorter. It does not copy stored columns.
 
     When Ray retries a task, it keeps the blocks that it already has and takes only the later ones from the new attempt.
@@ -416,16 +432,16 @@ def rebatch(tables: Iterable[pa.Table], rows: int) -> Iterator[pa.Table]:
             continue
         joined = pa.concat_tables(buffered)
         for start in range(0, count - rows + 1, rows):
-            yield _combine_computed_columns(joined.slice(start, rows))
+            yield _combine_computed_columns(joined.slice(start, rows), computed)
         buffered, count = [joined.slice(count - count % rows)], count % rows
     if count:
-        yield _combine_computed_columns(pa.concat_tables(buffered))
+        yield _combine_computed_columns(pa.concat_tables(buffered), computed)
 
 
-def _combine_computed_columns(table: pa.Table) -> pa.Table:
+def _combine_computed_columns(table: pa.Table, computed: Collection[str]) -> pa.Table:
     """Computed columns have one chunk for each fetched table, and the number of chunks affects the table's size."""
     for index, name in enumerate(table.column_names):
         column = table.column(index)
-        if name in COMPUTED_COLUMNS and column.num_chunks > 1:
+        if name in computed and column.num_chunks > 1:
             table = table.set_column(index, table.field(index), column.combine_chunks())
     return table

@@ -164,6 +164,7 @@ def _archive_partition(
     archive: _Archive, offsets: TopicRange, options: _FileOptions, reader: RangeReader, partition: int
 ) -> Iterator[tuple[str, int]]:
     """Writes the offsets of a partition that the archive lacks. Yields each file's name and number of records."""
+    offset_column = archive.layout.metadata_columns.offset
     while missing := (offsets - archive.offsets()).intervals.get(partition):
         start, end = missing[0]
         with closing(reader.read(offsets.part([Slice(partition, start, end)]))) as tables:
@@ -172,7 +173,7 @@ def _archive_partition(
                 with closing(_Draft(archive, partition, start, options)) as draft:
                     while table is not None and (capacity := draft.capacity()):
                         draft.append(table.slice(0, capacity))
-                        next_offset = table["offset"][min(capacity, table.num_rows) - 1].as_py() + 1
+                        next_offset = table[offset_column][min(capacity, table.num_rows) - 1].as_py() + 1
                         table = table.slice(capacity) if capacity < table.num_rows else next(tables, None)
                     contents = Slice(partition, start, end if table is None else next_offset)
                     if not draft.publish(contents):

@@ -34,7 +34,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.tables import TopicLayout, to_dataframe
+from rayqueue.client.tables import MetadataColumns, TopicLayout, to_dataframe
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
@@ -114,7 +114,8 @@ def train_iterator(
     convert = batch_converter(format)
     with connect(settings) as (client, connection):
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-    schema = TopicLayout(info).project(column_names(columns)).schema
+    layout = TopicLayout(info)
+    schema = layout.project(column_names(columns)).schema
     shards = shards_per_rank(batch_size) if shuffle else 1
 
     def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
@@ -123,7 +124,9 @@ def train_iterator(
 
     def start_prefetcher(plan: TrainingPlan) -> Prefetcher:
         reader = RangeReader(connection, on_missing)
-        tables = _read_batches(reader, offsets, plan, range(rank * shards, (rank + 1) * shards), schema)
+        tables = _read_batches(
+            reader, offsets, plan, range(rank * shards, (rank + 1) * shards), schema, layout.metadata_columns
+        )
         batches = map(convert, tables)
         return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)
 
@@ -357,10 +360,16 @@ def shards_per_rank(batch_size: int) -> int:
 
 
 def _read_batches(
-    reader: RangeReader, whole: TopicRange, plan: TrainingPlan, shards: Sequence[int], schema: pa.Schema
+    reader: RangeReader,
+    whole: TopicRange,
+    plan: TrainingPlan,
+    shards: Sequence[int],
+    schema: pa.Schema,
+    names: MetadataColumns,
 ) -> Iterator[pa.Table]:
     """Yields one table for each step of the plan, with the records of the given shards."""
-    columns = [*schema.names, *(name for name in ("partition", "offset") if name not in schema.names)]
+    positions = (names.partition, names.offset)
+    columns = [*(name for name in schema.names if name not in positions), *positions]
     cursors = {
         shard: _ShardCursor(_read_slices(reader, whole, plan.shard(shard), columns, shared=len(shards) > 1))
         for shard in shards
@@ -378,7 +387,10 @@ def _read_batches(
 def _read_slices(
     reader: RangeReader, whole: TopicRange, slices: Iterable[Slice], columns: Sequence[str], *, shared: bool
 ) -> Iterator[pa.Table]:
-    """Yields the records of the slices. If other shards share the reader, it starts a new read for each table."""
+    """Yields the records of the slices. The last of `columns` is the offset.
+
+    If other shards share the reader, this function starts a new read for each table.
+    """
     for partition, start, end in slices:
         while start < end:
             tables = reader.read(whole.part([Slice(partition, start, end)]), columns)
@@ -389,7 +401,7 @@ def _read_slices(
             tables.close()
             if table is None:  # Compaction has removed the rest of the slice.
                 break
-            start = table["offset"][-1].as_py() + 1
+            start = table[columns[-1]][-1].as_py() + 1
             yield table
 
 
@@ -397,7 +409,8 @@ class _ShardCursor:
     """Divides the tables of a shard at the boundaries of its batches.
 
     Args:
-        tables: The shard's records in order, with the columns `partition` and `offset`. No table spans two slices.
+        tables: The shard's records in order. The last two columns are the partition and the offset. No table spans
+            two slices.
     """
 
     def __init__(self, tables: Iterator[pa.Table]) -> None:
@@ -424,8 +437,8 @@ class _ShardCursor:
         self._table, self._next_row = next(self._tables, None), 0
         if self._table is None:
             return False
-        self._partition = self._table["partition"][0].as_py()
-        self._offsets = self._table["offset"].to_numpy()
+        self._partition = self._table.column(-2)[0].as_py()
+        self._offsets = self._table.column(-1).to_numpy()
         return True
 
 

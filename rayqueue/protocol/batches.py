@@ -31,7 +31,7 @@ from rayqueue.protocol.batch_header import (
     BatchHeader,
     count_valid_entries,
 )
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE, serialize_schema
+from rayqueue.protocol.schemas import TIMESTAMP_TYPE, metadata_column, serialize_schema
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
@@ -53,7 +53,6 @@ ENTRY = np.dtype(
         ("entry_crc", "<u4"),
     ]
 )
-OFFSET_COLUMN = "offset"
 
 Entries = npt.NDArray[np.void]
 Offsets = npt.NDArray[np.int64]
@@ -165,7 +164,7 @@ def decode(
         data: The messages.
         entries: Their index entries.
         schema: The topic's log schema.
-        columns: The columns to return, in this order, or None for all. Sparse batches also have the column `offset`.
+        columns: The columns to return, in this order, or None for all. Sparse batches have `sparse_schema(schema)`.
         check_crc: Whether to check the CRC of each message and each entry first.
 
     Returns:
@@ -179,6 +178,7 @@ def decode(
     if check_crc and (valid := count_valid_entries(raw)) < len(entries):
         raise CorruptRecord(f"Index entry {valid} of {len(entries)} does not match its CRC32C.")
     fields = list(ENTRY_FIELDS.iter_unpack(raw))
+    log_schema = schema
     if fields and fields[0][13] & SPARSE_BATCH:
         schema = sparse_schema(schema)
     indices = None if columns is None else _column_indices(schema, columns)
@@ -197,7 +197,7 @@ def decode(
         if batch.num_rows != count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
             raise _corrupt(entry, f"has {batch.num_rows} rows instead of {count}")
         if attributes & LOG_APPEND_TIME:
-            batch = _with_timestamp(batch, max_timestamp)
+            batch = _with_timestamp(batch, log_schema.field(-1).name, max_timestamp)
         batches.append(batch if columns is None else batch.select(columns))
     return batches
 
@@ -215,8 +215,8 @@ def _column_indices(schema: pa.Schema, columns: Sequence[str]) -> list[int]:
     return sorted(set(indices))
 
 
-def _with_timestamp(batch: pa.RecordBatch, timestamp: int) -> pa.RecordBatch:
-    index = batch.schema.get_field_index("timestamp")
+def _with_timestamp(batch: pa.RecordBatch, name: str, timestamp: int) -> pa.RecordBatch:
+    index = batch.schema.get_field_index(name)
     if index < 0:
         return batch
     values = np.full(batch.num_rows, timestamp, np.int64)
@@ -230,7 +230,12 @@ def _with_timestamp(batch: pa.RecordBatch, timestamp: int) -> pa.RecordBatch:
 @lru_cache(maxsize=256)
 def sparse_schema(schema: pa.Schema) -> pa.Schema:
     """Returns the schema of a topic's sparse batches."""
-    return schema.append(pa.field(OFFSET_COLUMN, pa.int64(), nullable=False))
+    return schema.append(pa.field(metadata_column("offset", schema.names), pa.int64(), nullable=False))
+
+
+def is_sparse_schema(schema: pa.Schema) -> bool:
+    """Returns whether a segment's schema ends with offsets. A log schema ends with timestamps."""
+    return bool(schema.field(-1).type == pa.int64())
 
 
 def offsets_of(batch: pa.RecordBatch) -> Offsets:

@@ -1,12 +1,16 @@
 """The Arrow schemas of topics, and helpers that build their columns.
 
 The *log schema* of a topic is the schema of its segments. A default topic has the fields of a Kafka record: `key`,
-`value`, `headers` and `timestamp`. A typed topic has the user's columns, followed by `timestamp`.
+`value`, `headers` and `timestamp`. A typed topic has the user's columns, followed by `timestamp`. The record's
+timestamp is therefore always the last column.
+
+A typed topic's columns can have any names. If one of them has the name of a metadata column, such as `timestamp` or
+`offset`, the metadata column is renamed instead. See `metadata_column`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +28,6 @@ DEFAULT_SCHEMA = pa.schema(
         pa.field("timestamp", TIMESTAMP_TYPE, nullable=False),
     ]
 )
-RESERVED_COLUMNS = frozenset({"topic", "partition", "offset", "timestamp", "timestamp_type", "key", "headers"})
 MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
 MAX_COLUMNS = 1000
 MAX_DEPTH = 16
@@ -110,23 +113,32 @@ def _is_plain(kind: pa.DataType) -> bool:
     )
 
 
+def metadata_column(name: str, columns: Collection[str]) -> str:
+    """Returns the name of a metadata column, with as many leading underscores as it needs to differ from `columns`."""
+    while name in columns:
+        name = f"_{name}"
+    return name
+
+
+def data_fields(log_schema: pa.Schema) -> list[pa.Field]:
+    """Returns the fields of a log schema without the record's timestamp."""
+    return list(log_schema)[:-1]
+
+
 def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     """Returns the log schema of a typed topic with the user's `schema`.
 
     Raises:
-        SchemaMismatch: The number of columns is invalid, a name is reserved or repeated, or a type cannot be stored.
+        SchemaMismatch: The number of columns is invalid, a name is repeated, or a type cannot be stored.
     """
     names = schema.names
     if not names or len(names) > MAX_COLUMNS:
         raise SchemaMismatch(f"A typed topic must have 1 to {MAX_COLUMNS} columns, not {len(names)}.")
-    reserved = sorted(RESERVED_COLUMNS.intersection(names))
-    if reserved:
-        raise SchemaMismatch(f"These column names are reserved: {', '.join(reserved)}. Rename the columns.")
     repeated = sorted({name for name in names if names.count(name) > 1})
     if repeated:
         raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
     fields = [_storable_field(field, 0) for field in schema]
-    return pa.schema([*fields, pa.field("timestamp", TIMESTAMP_TYPE, nullable=False)])
+    return pa.schema([*fields, pa.field(metadata_column("timestamp", names), TIMESTAMP_TYPE, nullable=False)])
 
 
 def parse_typed_schema(data: bytes) -> pa.Schema:

@@ -46,7 +46,6 @@ from rayqueue.protocol.batch_header import (
     unpack_headers,
 )
 from rayqueue.protocol.batches import (
-    OFFSET_COLUMN,
     Entries,
     Offsets,
     check_crc,
@@ -97,7 +96,7 @@ def key_columns(schema: pa.Schema, typed: bool, key_column: str) -> KeyColumns |
         return KeyColumns("key", ("value",))
     if not key_column:
         return None
-    return KeyColumns(key_column, tuple(name for name in schema.names if name not in (key_column, "timestamp")))
+    return KeyColumns(key_column, tuple(name for name in schema.names[:-1] if name != key_column))
 
 
 # Deciding when to clean
@@ -500,7 +499,7 @@ class _Cleaning:
         for entry in ENTRY_FIELDS.iter_unpack(found.entries):
             check_crc(data, entry[2] - first_position, entry)
         schema = sparse_schema(self._log.schema) if sparse else self._log.schema
-        names = [columns.key, *columns.values, *([OFFSET_COLUMN] if sparse else [])]
+        names = [columns.key, *columns.values, *(schema.names[-1:] if sparse else [])]
         try:
             table = read_columns(data, schema, sorted(map(schema.get_field_index, names))).read_all()
         except (pa.ArrowException, OSError) as error:
@@ -510,7 +509,7 @@ class _Cleaning:
         counts = np.array([len(array) for array in key_arrays], np.int64)
         starts = np.concatenate([[0], np.cumsum(counts)])
         if sparse:
-            offsets = int64_values(pa.concat_arrays(table.column(OFFSET_COLUMN).chunks))
+            offsets = int64_values(pa.concat_arrays(table.column(schema.names[-1]).chunks))
         else:
             offsets = np.repeat(entries["base_offset"] - starts[:-1], counts) + np.arange(starts[-1])
         keys = hash_keys(pa.concat_arrays(key_arrays), self._cleaner.seed)

@@ -28,7 +28,7 @@ from rayqueue.protocol.batch_header import (
     BatchHeader,
     entry_is_valid,
 )
-from rayqueue.protocol.batches import OFFSET_COLUMN, gap_batch, offsets_of, sparse_schema
+from rayqueue.protocol.batches import gap_batch, is_sparse_schema, offsets_of, sparse_schema
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, deserialize_schema, serialize_schema
 from rayqueue.storage.checkpoint import (
     CHECKPOINT_FILE,
@@ -213,7 +213,7 @@ def _decode(batch: ipc.LogBatch, schema: pa.Schema | None) -> pa.RecordBatch | N
         return None
     if not header.attributes & SPARSE_BATCH:
         return rows if rows.num_rows == header.record_count else None
-    if schema.names[-1] != OFFSET_COLUMN:
+    if not is_sparse_schema(schema):
         return None
     offsets = np.concatenate([[header.base_offset - 1], offsets_of(rows), [header.last_offset + 1]])
     return rows if (np.diff(offsets) > 0).all() else None
@@ -453,7 +453,7 @@ def _find_schema(plan: SalvagePlan, sample: ipc.LogBatch) -> pa.Schema:
     candidates: Counter[bytes] = Counter({serialize_schema(DEFAULT_SCHEMA): 0})
     for segment in _source_segments(plan):
         if (schema := segment.schema) is not None and len(schema):
-            is_sparse = schema.names[-1] == OFFSET_COLUMN
+            is_sparse = is_sparse_schema(schema)
             candidates[serialize_schema(schema.remove(len(schema) - 1) if is_sparse else schema)] += 1
     for serialized, _ in candidates.most_common():
         schema = deserialize_schema(serialized)

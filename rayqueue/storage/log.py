@@ -62,7 +62,6 @@ from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batch_header import ENTRY_FIELDS, NO_TIMESTAMP, SPARSE_BATCH, pack_entry, unpack_headers
 from rayqueue.protocol.batches import (
-    OFFSET_COLUMN,
     Entries,
     Offsets,
     check_crc,
@@ -70,6 +69,7 @@ from rayqueue.protocol.batches import (
     gap_batch,
     int64_values,
     is_gap,
+    sparse_schema,
     unpack_entries,
 )
 from rayqueue.protocol.ipc import LogBatch
@@ -716,7 +716,7 @@ class Log:
         """Returns the offsets and the timestamps of the records in the batch that contains `offset`."""
         found = segment.read(offset, 0, segment.next_offset)
         assert found is not None
-        columns = ["timestamp", OFFSET_COLUMN] if segment.sparse else ["timestamp"]
+        columns = sparse_schema(self.schema).names[-2:] if segment.sparse else self.schema.names[-1:]
         (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), self.schema, columns)
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))

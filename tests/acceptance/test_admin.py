@@ -102,7 +102,7 @@ def test_exist_ok_accepts_only_an_identical_topic(admin, topic):
         ({"config": {"partition.by": "dely"}, "schema": SCHEMA}, errors.ConfigError),
         ({"key_column": "tailnum"}, errors.SchemaMismatch),
         ({"key_column": "tailnumm", "schema": SCHEMA}, errors.SchemaMismatch),
-        ({"schema": pa.schema([("offset", pa.int64())])}, errors.SchemaMismatch),
+        ({"schema": pa.schema([("a", pa.int64()), ("a", pa.int8())])}, errors.SchemaMismatch),
         ({"schema": {"a": "int64"}}, errors.SchemaMismatch),
     ],
 )

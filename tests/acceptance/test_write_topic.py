@@ -102,6 +102,16 @@ def test_each_write_has_its_own_id_and_range(env: Env) -> None:
     assert (first.written - second.written) == first.written
 
 
+def test_columns_with_the_names_of_metadata_columns_round_trip(env: Env) -> None:
+    rows = [{"timestamp": f"day {n}", "offset": n / 2, "key": n, "partition": "train", "topic": n} for n in range(5)]
+    dataset = ray.data.from_items(rows, override_num_blocks=1)
+    topic = env.topic(schema=dataset.schema())
+    rayqueue.write_topic(dataset, topic, bootstrap_servers=env.servers)
+    result = rayqueue.read_topic(topic, bootstrap_servers=env.servers).take_all()
+    assert [{name: row[name] for name in dataset.columns()} for row in result] == rows
+    assert [(row["_topic"], row["_partition"], row["_offset"]) for row in result] == [(topic, 0, n) for n in range(5)]
+
+
 def test_invalid_write_is_rejected_before_it_starts(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     topic, servers = env.topic(schema=pa.schema([pa.field("id", pa.int32())])), env.servers
     words = ray.data.from_arrow(pa.table({"id": ["x"]}))

@@ -151,7 +151,11 @@ def as_frame(column: pa.Array, schema: pa.Schema) -> pa.Array:
 
 
 def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
-    printed = b"".join(map(format_json, table_records(pa.table({"x": column, "timestamp": [0] * len(column)}))))
+    zeros = [0] * len(column)
+    table = pa.table(
+        {"topic": ["t"] * len(column), "partition": zeros, "offset": zeros, "timestamp": zeros, "x": column}
+    )
+    printed = b"".join(map(format_json, table_records(table, lambda _: "")))
     return batch_of(parse_rows(printed, pa.schema([schema.field("x")]), 1), schema)
 
 

@@ -47,7 +47,10 @@ VALUES = [
 def test_printed_values_are_parsed_back_equal(formatter, name):
     for data_type, value in VALUES:
         table = pa.table({name: pa.array([value, None], data_type)})
-        printed = b"".join(map(formatter, table_records(table.append_column("timestamp", pa.array([0, 0])))))
+        records = pa.table(
+            {"topic": ["t", "t"], "partition": [0, 0], "offset": [0, 1], "timestamp": [0, 0], name: table[name]}
+        )
+        printed = b"".join(map(formatter, table_records(records, lambda _: "")))
         assert parse_rows(printed, table.schema, 1).select([name]).equals(table), printed
 
 

@@ -85,7 +85,8 @@ def test_file_without_a_schema_is_rejected(tmp_path, content):
 @pytest.mark.parametrize(
     ("columns", "expected"),
     [
-        ("a timestamp", ["a"]),
+        ("a timestamp", ["a", "timestamp"]),
+        ("topic partition _offset timestamp offset", ["offset"]),
         ("topic partition offset timestamp a", ["a"]),
         ("topic partition offset timestamp key headers value", None),
         ("a offset", ["a", "offset"]),

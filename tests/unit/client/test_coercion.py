@@ -123,9 +123,9 @@ def test_a_naive_timestamp_of_pandas_is_utc() -> None:
 )
 def test_a_buffer_in_a_row_is_copied_with_its_items(value: Any, kind: pa.DataType, stored: Any) -> None:
     schema = pa.schema([("x", kind)])
-    row, _ = RowValidator(schema, "t").validate({"x": value})
+    row, _ = RowValidator(typed_log_schema(schema), "t").validate({"x": value})
     value[0] = 0
-    assert RowValidator(schema, "t").to_columns([row])[0].to_pylist() == [stored]
+    assert RowValidator(typed_log_schema(schema), "t").to_columns([row])[0].to_pylist() == [stored]
 
 
 # Rows
@@ -495,7 +495,9 @@ def test_null_in_a_dictionary_is_rejected_by_a_required_column() -> None:
 
 def test_nat_is_rejected_by_a_required_column() -> None:
     with pytest.raises(SchemaMismatch):
-        RowValidator(pa.schema([pa.field("x", pa.timestamp("ms"), nullable=False)]), "t").validate({"x": pd.NaT})
+        RowValidator(typed_log_schema(pa.schema([pa.field("x", pa.timestamp("ms"), nullable=False)])), "t").validate(
+            {"x": pd.NaT}
+        )
 
 
 def test_permuted_tensor_is_rejected() -> None:
@@ -539,7 +541,7 @@ def test_row_is_copied_deeply() -> None:
     ints = pa.list_(pa.int64())
     lists = {"list": [0], "array": np.zeros(1, np.int64), "series": pd.Series([0]), "deque": deque([0])}
     kinds = {"struct": pa.struct({"a": ints}), "map": pa.map_(pa.string(), ints), "ragged": pa.list_(ints)}
-    validator = RowValidator(pa.schema(kinds | dict.fromkeys([*lists, "iterator"], ints)), "t")
+    validator = RowValidator(typed_log_schema(pa.schema(kinds | dict.fromkeys([*lists, "iterator"], ints))), "t")
     inner, ragged = [0], np.empty(1, object)
     ragged[0] = inner
     row = {"struct": {"a": inner}, "map": [("a", inner)], "ragged": ragged, "iterator": iter([0])} | lists

@@ -197,6 +197,7 @@ def as_read(batches: list[pa.Table], cuts: set[int]) -> list[pa.Table]:
     return tables
 
 
+COMPUTED = ("offset", "topic")
 SIZES = st.lists(st.integers(1, 30), min_size=1, max_size=20)
 BOUNDARIES = st.sets(st.integers(1, 19))
 
@@ -204,7 +205,10 @@ BOUNDARIES = st.sets(st.integers(1, 19))
 @given(SIZES, BOUNDARIES, BOUNDARIES, st.integers(1, 80))
 def test_tables_do_not_depend_on_fetch_boundaries(sizes: list[int], once: set[int], again: set[int], rows: int) -> None:
     batches = log_batches(sizes)
-    first, second = list(rebatch(as_read(batches, once), rows)), list(rebatch(as_read(batches, again), rows))
+    first, second = (
+        list(rebatch(as_read(batches, once), rows, COMPUTED)),
+        list(rebatch(as_read(batches, again), rows, COMPUTED)),
+    )
     assert [table.num_rows for table in first[:-1]] == [rows] * (len(first) - 1) and 0 < first[-1].num_rows <= rows
     assert pa.concat_tables(first).equals(pa.concat_tables(as_read(batches, set())))
     assert [table.nbytes for table in first] == [table.nbytes for table in second], "Ray Data forms blocks by size."

@@ -15,7 +15,6 @@ from rayqueue.protocol.schemas import (
     DEFAULT_SCHEMA,
     MAX_COLUMNS,
     MAX_DEPTH,
-    RESERVED_COLUMNS,
     TIMESTAMP_TYPE,
     binary_array,
     deserialize_schema,
@@ -79,10 +78,9 @@ def test_nesting_is_bounded() -> None:
         storable_type(kind)
 
 
-@pytest.mark.parametrize("name", sorted(RESERVED_COLUMNS))
-def test_reserved_column_name_is_rejected(name: str) -> None:
-    with pytest.raises(SchemaMismatch):
-        typed_log_schema(pa.schema([(name, pa.int8())]))
+def test_record_timestamp_is_renamed_if_its_name_is_taken() -> None:
+    schema = pa.schema([("_timestamp", pa.int8()), ("timestamp", pa.string())])
+    assert typed_log_schema(schema).names == ["_timestamp", "timestamp", "__timestamp"]
 
 
 def test_duplicate_columns_and_invalid_column_counts_are_rejected() -> None:
