@@ -1,22 +1,24 @@
 # Every target needs only make, Bash and Python 3.10 or later. Dependencies are installed into .venv.
 #
-#   make demo         Run a pipeline on real data, with process kills
-#   make ingest-demo  Run a Ray Data pipeline that is killed and resumed
-#   make docs         Build the documentation site in build/site
-#   make test         Run the fast tests
-#   make test-slow    Run the slow tests, including the documentation examples
-#   make test-asyncio Run the acceptance tests with the asyncio clients (part of test-slow)
-#   make coverage     Measure the test coverage of the state machines
-#   make soak         Run long randomized, crash and simulation tests
-#   make chaos        Inject random faults into a cluster on Ray
-#   make chaos-check  Run fixed chaos seeds and a planted bug
-#   make bench        Run the benchmarks
-#   make lint         Check the style and the import rules
-#   make format       Format the code
-#   make types        Check the types
-#   make wheel        Build the wheel and the sdist in dist/
-#   make clean        Delete build output
-#   make distclean    Delete build output and .venv
+#   make demo            Run a pipeline on real data, with process kills
+#   make ingest-demo     Run a Ray Data pipeline that is killed and resumed
+#   make docs            Build the documentation site in build/site
+#   make test            Run the fast tests
+#   make test-slow       Run the slow tests, including the documentation examples
+#   make test-asyncio    Run the acceptance tests with the asyncio clients (part of test-slow)
+#   make test-multihost  Run the tests on several hosts in network namespaces (requires root)
+#   make coverage        Measure the test coverage of the state machines
+#   make soak            Run long randomized, crash and simulation tests
+#   make chaos           Inject random faults into a cluster on Ray
+#   make chaos-check     Run fixed chaos seeds and a planted bug
+#   make bench           Run the benchmarks
+#   make bench-multihost Run the benchmarks on three hosts in network namespaces (requires root)
+#   make lint            Check the style and the import rules
+#   make format          Format the code
+#   make types           Check the types
+#   make wheel           Build the wheel and the sdist in dist/
+#   make clean           Delete build output
+#   make distclean       Delete build output and .venv
 #
 # PYTHON=python3.12 selects the interpreter, and VENV=dir the environment. ARGS="..." is passed to the program.
 
@@ -35,8 +37,8 @@ DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
 
-.PHONY: help demo ingest-demo docs test test-slow test-asyncio coverage soak chaos chaos-check bench
-.PHONY: lint format types wheel clean distclean
+.PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost coverage soak chaos chaos-check
+.PHONY: bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -97,6 +99,10 @@ ASYNCIO_TESTS := admin compaction connections consumer consumer_concurrency cons
 test-asyncio: $(DEV)
 	$(PYTEST) -n $(JOBS) --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
 
+# These tests are skipped without root. They run one at a time, because each of them starts several Ray nodes.
+test-multihost: $(DEV)
+	$(BIN)/python -m pytest -m multihost tests/multihost $(ARGS)
+
 CORES := client coordination groups replication
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) \
@@ -146,6 +152,9 @@ types: wheel
 
 bench: $(BENCH)
 	$(BIN)/python -m benchmarks run $(ARGS)
+
+bench-multihost: $(BENCH)
+	$(BIN)/python -m benchmarks.multihost $(ARGS)
 
 clean:
 	rm -rf build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache

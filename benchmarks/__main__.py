@@ -18,6 +18,7 @@ import click
 from benchmarks.report import format_number, format_report
 from benchmarks.results import Results, describe_environment
 from benchmarks.session import Options, Session
+from benchmarks.systems import kafka_install
 from benchmarks.workloads import METRICS, WORKLOADS
 from benchmarks.workloads.base import Workload
 
@@ -68,7 +69,7 @@ def list_workloads() -> None:
 @click.option(
     "--cache-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    default="~/.cache/rayqueue-benchmarks",
+    default=kafka_install.DEFAULT_CACHE_DIR,
     help="Directory on each node that keeps the downloaded Kafka.",
 )
 def run(

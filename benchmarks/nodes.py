@@ -6,6 +6,7 @@ A run without `--address` starts a local Ray with one node, so local and distrib
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -112,10 +113,20 @@ class Node:
         self.directory = directory
         self.run = Worker(node_id).run
 
+    @functools.cached_property
+    def boot_id(self) -> str:
+        """The identifier of the kernel that the node runs on."""
+        return self.run(Path("/proc/sys/kernel/random/boot_id").read_text)
 
-def one_per_machine(nodes: list[Node]) -> list[Node]:
+
+def one_per_host(nodes: list[Node]) -> list[Node]:
     """Returns one node for each IP address."""
     return list({node.address: node for node in nodes}.values())
+
+
+def one_per_machine(nodes: list[Node]) -> list[Node]:
+    """Returns one node for each kernel. Hosts that are containers or namespaces share their machine's page cache."""
+    return list({node.boot_id: node for node in nodes}.values())
 
 
 @contextlib.contextmanager

@@ -55,6 +55,8 @@ def describe_run(results: Results) -> str:
         f"and {environment['os']}, in {environment['rounds']} round{'s' * (environment['rounds'] != 1)}.",
         f"Versions: {', '.join(f'{name} {version}' for name, version in versions.items())}.",
     ]
+    if environment.get("hosts", machines) > machines:
+        sentences.insert(-1, f"The Ray cluster had {environment['hosts']} hosts in separate network namespaces.")
     if "kafka" not in environment:
         sentences.append("Kafka was not part of this run.")
     if environment["quick"]:

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
-from benchmarks.nodes import Node, Worker, one_per_machine, ray_nodes
+from benchmarks.nodes import Node, Worker, one_per_host, one_per_machine, ray_nodes
 from benchmarks.systems import kafka_install
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Settings, System
 from benchmarks.systems.kafka_cluster import start_kafka
@@ -83,11 +83,11 @@ class Session:
         directory = self.options.data_dir / f"rayqueue-benchmarks-{uuid.uuid4().hex[:8]}"
         nodes = self._ray_stack.enter_context(ray_nodes(self.options.address, directory))
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGINT))  # Replaces the handler that Ray has installed.
-        self.environment["machines"] = len(one_per_machine(nodes))
+        self.environment |= {"machines": len(one_per_machine(nodes)), "hosts": len(one_per_host(nodes))}
         return nodes
 
     def node_apart_from(self, node: Node) -> Node:
-        """Returns a node on another machine, or the same node if there is only one machine."""
+        """Returns a node on another host, or the same node if there is only one host."""
         return next((other for other in self.nodes if other.address != node.address), node)
 
     def worker(self, node: Node, index: int = 0) -> Worker:
@@ -111,7 +111,7 @@ class Session:
             node.run(host.prepare_page_cache, node.directory, file_size)
 
     def network_bytes_sent(self) -> int:
-        return sum(node.run(host.network_bytes_sent) for node in one_per_machine(self.nodes))
+        return sum(node.run(host.network_bytes_sent) for node in one_per_host(self.nodes))
 
     # Clusters
 
@@ -142,11 +142,11 @@ class Session:
 
     @functools.cached_property
     def _kafka_is_available(self) -> bool:
-        """Installs Kafka on every machine, unless it is disabled or a machine lacks Java or Maven."""
+        """Installs Kafka on every host, unless it is disabled or a host lacks Java or Maven."""
         if not self.options.kafka:
             return False
         cache_dir = self.options.cache_dir
-        for node in one_per_machine(self.nodes):
+        for node in one_per_host(self.nodes):
             problem = node.run(kafka_install.missing_requirement, cache_dir)
             if problem is not None:
                 self.log(f"Measuring without Kafka. {problem}")

@@ -16,7 +16,7 @@ from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec  # type: ignore[attr-defined]
 
 from benchmarks import host
-from benchmarks.nodes import Node, one_per_machine
+from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems import kafka_install
 from benchmarks.systems.base import KAFKA, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import MAX_MESSAGE_BYTES, KafkaClients
@@ -144,7 +144,7 @@ def start_kafka(nodes: list[Node], brokers: int, cache_dir: Path) -> Iterator[Ka
     """Starts a cluster whose brokers are spread over the nodes, and kills it afterwards."""
     cluster_id = uuid.uuid4()
     placement = [nodes[broker_id % len(nodes)] for broker_id in range(brokers)]
-    is_local = len(one_per_machine(nodes)) == 1
+    is_local = len(one_per_host(nodes)) == 1
 
     def reserve_address(node: Node) -> str:
         address = "127.0.0.1" if is_local else node.address

@@ -12,6 +12,7 @@ from pathlib import Path
 
 VERSION = "4.3.0"
 MIN_JAVA_VERSION = 17
+DEFAULT_CACHE_DIR = Path("~/.cache/rayqueue-benchmarks")
 
 # Kafka logs nothing without an SLF4J binding, not even the reason why it failed to start.
 _POM = f"""\

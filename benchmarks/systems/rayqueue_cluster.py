@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rayqueue
-from benchmarks.nodes import Node, one_per_machine
+from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from rayqueue.perf.clients import RayqueueReader, RayqueueWriter
 
@@ -105,8 +105,8 @@ def start_rayqueue(nodes: list[Node], brokers: int) -> Iterator[RayqueueSystem]:
     the shortcuts that rayqueue takes for clients on the same machine.
     """
     name = f"bench-{uuid.uuid4().hex[:8]}"
-    shares_machine = brokers > 1 and len(one_per_machine(nodes)) == 1
-    config = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_machine else {}
+    shares_host = brokers > 1 and len(one_per_host(nodes)) == 1
+    config = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_host else {}
     try:
         cluster = rayqueue.start(name, brokers, nodes[0].directory / name, config)
         with rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers, token=cluster.token) as admin:

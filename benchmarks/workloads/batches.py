@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
-from benchmarks.nodes import Node, one_per_machine
+from benchmarks.nodes import Node, one_per_host
 from benchmarks.session import Session, Tunings
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Processes, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
@@ -164,7 +164,7 @@ def _cpu_seconds(session: Session, system: System, client_node: Node, action: Ca
     processes: Processes = system.processes()
     processes.setdefault(client_node, []).append(session.worker(client_node).run(os.getpid))
     if system.name == RAYQUEUE:
-        for node in one_per_machine(session.nodes):
+        for node in one_per_host(session.nodes):
             processes.setdefault(node, []).extend(node.run(host.ray_daemon_pids))
 
     def total() -> float:
