@@ -97,6 +97,7 @@ class Broker(BrokerActor):
             self.port,
             options.node_id,
             options.pool_size,
+            options.zone,
         )
         await self.register(rpc.REGISTER_BROKER, request)
         # With a block in reserve, new producers can start while no coordinator is active.

@@ -30,6 +30,7 @@ from rayqueue.actors.options import (
     Address,
     ClusterOverview,
     CoordinatorOptions,
+    PlacementReport,
     ProcessReport,
     broker_name,
     coordinator_name,
@@ -51,7 +52,7 @@ from rayqueue.coordination.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.coordination.metadata import brokers_in_use, describe_cluster
+from rayqueue.coordination.metadata import describe_cluster
 from rayqueue.coordination.node import CoordinatorNode
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import (
@@ -118,23 +119,13 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
 class Placer(Protocol):
     """Starts the brokers and the other coordinators on the right nodes. See `deployment.placer`."""
 
+    report: PlacementReport
+
     def start(self) -> None:
         """Starts placing, on a thread of its own."""
 
     def stop(self) -> None:
         """Starts no more actors."""
-
-    def request_brokers(self, brokers: int | None) -> None:
-        """Raises the number of brokers. None means one on every node."""
-
-    def missing_brokers(self, running: set[int]) -> dict[int, str]:
-        """Returns the brokers that should be running but are not, each with the reason."""
-
-    def missing_coordinators(self, voters: set[int]) -> dict[int, str]:
-        """Returns the coordinators that should be voters but are not, each with the reason."""
-
-    def problems(self) -> list[str]:
-        """Returns the reasons why nodes cannot be used."""
 
 
 class Coordinator(Actor[CoordinatorOptions]):
@@ -246,6 +237,18 @@ class Coordinator(Actor[CoordinatorOptions]):
     def introduce(self, addresses: dict[int, Address]) -> None:
         """Provides the addresses of the other coordinators, in case all of them have moved."""
         self.call_on_loop(lambda: self._update_addresses(addresses))
+
+    def delete(self, voter: raft.Voter) -> bool:
+        """Stops this coordinator and deletes its directory if it is `voter`. Returns whether it is.
+
+        Raises:
+            StorageError: The directory cannot be deleted.
+        """
+        if self._directory.voter != voter:
+            return False
+        self.stop()
+        self._directory.delete()
+        return True
 
     def quorum_status(self) -> QuorumStatus:
         """Returns this coordinator's view of the quorum.
@@ -492,7 +495,10 @@ class Coordinator(Actor[CoordinatorOptions]):
     def _wait_for_quorum(self, node: CoordinatorNode) -> None:
         voters = ", ".join(map(str, sorted(voter.coordinator_id for voter in node.raft.log.membership.voters)))
         if voters:
-            reason = f"No majority of the coordinators {voters} is reachable. Start the nodes that hold their data."
+            reason = (
+                f"No majority of the coordinators {voters} is reachable. Start the nodes that hold their data. If "
+                "those disks are lost permanently, run 'rayqueue quorum recover'."
+            )
         else:
             reason = "This coordinator has not been added to the quorum yet."
         self.quorum_role = "standby"
@@ -560,7 +566,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         if controller is None:
             raise node.not_controller_error()
         state, quorum = controller.state, node.raft.status()
-        brokers = brokers_in_use(state)
+        brokers = state.brokers_in_use()
         replica_actors = [actor for _, actor in sorted(state.replica_actors.items())]
         incarnations = [broker.incarnation for broker in brokers] + [actor.incarnation for actor in replica_actors]
         everything = rpc.MetadataRequest(None)
@@ -570,11 +576,11 @@ class Coordinator(Actor[CoordinatorOptions]):
             metadata=describe_cluster(state, everything, controller.end, controller.address, controller.epoch),
             brokers=brokers,
             replica_actors=replica_actors,
-            coordinators=[record for _, record in sorted(state.coordinators.items())],
+            coordinators=[one for number, one in sorted(state.coordinators.items()) if number not in state.retiring],
             quorum=quorum,
             sessions=set(filter(controller.has_session, incarnations)),
             missing=self._missing_actors(controller, quorum),
-            problems=self.placer.problems() if self.placer else [],
+            placement=self.placer.report if self.placer else PlacementReport(),
         )
 
     def _missing_actors(self, controller: Controller, quorum: QuorumStatus) -> dict[str, str]:
@@ -582,11 +588,13 @@ class Coordinator(Actor[CoordinatorOptions]):
         running = {number for number, broker in state.brokers.items() if controller.has_session(broker.incarnation)}
         missing: dict[str, str] = {}
         if self.placer is not None:
-            voters = {voter.coordinator_id for voter in quorum.membership.voters}
-            for number, reason in self.placer.missing_brokers(running).items():
-                missing[broker_name(name, number)] = reason
-            for number, reason in self.placer.missing_coordinators(voters).items():
-                missing[coordinator_name(name, number)] = reason
+            placement, voters = self.placer.report, {voter.coordinator_id for voter in quorum.membership.voters}
+            if not placement.is_complete:
+                missing[coordinator_name(name, self.options.coordinator_id)] = "is inspecting the nodes"
+            for number in sorted(placement.brokers.keys() - running):
+                missing[broker_name(name, number)] = f"on node {placement.brokers[number]} has not registered"
+            for number in sorted(placement.coordinators.keys() - voters):
+                missing[coordinator_name(name, number)] = f"on node {placement.coordinators[number]} is not a voter yet"
         for broker_id in sorted(running):
             for slot in range(state.brokers[broker_id].pool_size):
                 actor = state.replica_actors.get((broker_id, slot))

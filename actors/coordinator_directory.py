@@ -11,17 +11,21 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import uuid
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
 
 from rayqueue.actors.data_files import read_json, write_json
-from rayqueue.actors.options import Address
-from rayqueue.errors import ClusterMismatch, RayQueueError
+from rayqueue.actors.options import Address, MetadataReplica
+from rayqueue.actors.supervisor import ProcessLock
+from rayqueue.coordination.recovery import QuorumRecovery, recover
+from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
 from rayqueue.raft.log import RaftLog
-from rayqueue.raft.messages import Membership, Voter, first_entries
+from rayqueue.raft.messages import InstallSnapshot, Membership, Voter, first_entries
 from rayqueue.raft.storage import RaftStorage, open_or_rejoin, read_state
 from rayqueue.storage.files import FileSystem, OsFiles
 
@@ -117,6 +121,17 @@ class CoordinatorDirectory:
         write_json(self._path / "coordinators.json", addresses)
         self.addresses = addresses
 
+    def delete(self) -> None:
+        """Deletes the directory of a coordinator that has left the quorum and has stopped.
+
+        The identity goes first, so that no coordinator is started on the remains after a crash.
+        """
+        try:
+            (self._path / "identity.json").unlink(missing_ok=True)
+            shutil.rmtree(self._path)
+        except OSError as error:
+            raise StorageError(f"Failed to delete {self._path}: {error.strerror}.") from error
+
     def _new_directory_id(self) -> Voter:
         self._save_identity(CoordinatorIdentity(self.identity.cluster_id, uuid.uuid4().hex))
         return self.voter
@@ -124,20 +139,6 @@ class CoordinatorDirectory:
     def _save_identity(self, identity: CoordinatorIdentity) -> None:
         write_json(self._path / "identity.json", identity)
         self.identity = identity
-
-
-class MetadataReplica(msgspec.Struct, frozen=True):
-    """A summary of a coordinator's directory.
-
-    Attributes:
-        voter: Its identity in the quorum.
-        end: The epoch and the index of the last entry, or (-1, -1) if the log is unreadable.
-        membership: The newest membership in the log.
-    """
-
-    voter: Voter
-    end: tuple[int, int]
-    membership: Membership
 
 
 def inspect_replica(data_dir: str, coordinator_id: int) -> MetadataReplica:
@@ -154,17 +155,47 @@ def inspect_replica(data_dir: str, coordinator_id: int) -> MetadataReplica:
     return MetadataReplica(voter, (raft_log.last_epoch, raft_log.end), raft_log.membership)
 
 
-def choose_replicas(replicas: Iterable[MetadataReplica]) -> dict[int, MetadataReplica]:
-    """Returns the directory to start for each coordinator id.
+def current_replicas(replicas: Iterable[MetadataReplica]) -> list[MetadataReplica]:
+    """Returns the replicas to start, with the most advanced one first and at most one for each coordinator id.
 
-    Two directories have the same id if a coordinator was replaced and its node came back later. Starting the replaced
-    one is safe, because its vote does not count, but the quorum could then lack a majority. The most advanced log
-    decides which directory is the voter, because it contains every membership change that a majority has accepted.
+    A node that was lost can come back with the directory of a coordinator that has been replaced. The most advanced log
+    decides which directories are members, because it contains every membership change that a majority has accepted.
+    After `recover_quorum`, this also keeps the former majority from forming a second quorum.
     """
-    candidates = list(replicas)
-    membership = max(candidates, key=lambda replica: replica.end).membership
+    ranked = sorted(replicas, key=lambda replica: replica.end, reverse=True)
+    membership = ranked[0].membership if ranked else Membership()
+    current: dict[int, MetadataReplica] = {}
+    for members in (membership.learners, membership.voters):
+        current |= {replica.voter.coordinator_id: replica for replica in ranked if replica.voter in members}
+    # If no log is readable, the coordinators must start so that they can report why.
+    current = current or {replica.voter.coordinator_id: replica for replica in reversed(ranked)}
+    return [replica for replica in ranked if replica in current.values()]
 
-    def rank(replica: MetadataReplica) -> tuple[bool, bool, tuple[int, int]]:
-        return replica.voter in membership.voters, replica.voter in membership.learners, replica.end
 
-    return {replica.voter.coordinator_id: replica for replica in sorted(candidates, key=rank)}
+def recover_quorum(data_dir: str, voter: Voter, brokers: Collection[int], dry_run: bool) -> QuorumRecovery:
+    """Makes a coordinator the only voter. The previous log is kept in `metadata.before-recovery-<epoch>`.
+
+    Args:
+        data_dir: The data directory on this node.
+        voter: The coordinator, which must not be running unless this is a dry run.
+        brokers: The ids of the brokers whose directories still exist.
+        dry_run: Whether to only return the consequences.
+
+    Raises:
+        StorageError: The log cannot be read or written, or the directory is in use.
+    """
+    path = Path(data_dir, f"coordinator-{voter.coordinator_id}")
+    log_path, lock = path / "metadata", ProcessLock(path / "lock")
+    try:
+        if not dry_run and not lock.try_acquire():
+            raise StorageError(f"{path} is in use by another process. Stop that process first.")
+        snapshot, recovery = recover(read_state(OsFiles(), log_path, must_exist=True), voter, brokers)
+        if not dry_run:
+            shutil.copytree(log_path, f"{log_path}.before-recovery-{snapshot.epoch}", dirs_exist_ok=True)
+            with closing(RaftStorage(OsFiles(), log_path)) as storage:
+                storage.write([InstallSnapshot(0, snapshot)])
+        return recovery
+    except OSError as error:
+        raise StorageError(f"Failed to recover the metadata log in {path}: {error}") from error
+    finally:
+        lock.release()

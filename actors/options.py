@@ -19,6 +19,7 @@ from rayqueue.coordination.placement import (
     REPLICA_PORT_OFFSET,
 )
 from rayqueue.protocol.controller import MetadataResponse
+from rayqueue.raft.messages import Membership, Voter
 from rayqueue.raft.raft import QuorumStatus
 
 Address = tuple[str, int]
@@ -66,7 +67,8 @@ class CoordinatorOptions(ActorOptions):
     Attributes:
         coordinator_id: Its number within the cluster.
         requested_data_dir: The data directory as the user gave it. Each node expands a leading `~` itself.
-        brokers: The minimum number of brokers, or None for one broker on every node.
+        brokers: The number of brokers that `rayqueue.start` requested, or None.
+        node_selector: The Ray labels of the nodes for brokers. If it is empty, the stable nodes are used.
         loopback: Whether the cluster is only reachable from its own machine.
         peers: The addresses of the other coordinators, by id.
     """
@@ -74,6 +76,7 @@ class CoordinatorOptions(ActorOptions):
     coordinator_id: int = 0
     requested_data_dir: str = ""
     brokers: int | None = None
+    node_selector: dict[str, str] = field(default_factory=dict)
     loopback: bool = True
     peers: dict[int, Address] = field(default_factory=dict)
 
@@ -94,12 +97,14 @@ class BrokerOptions(ActorOptions):
 
     Attributes:
         broker_id: The id of the broker.
+        zone: The availability zone of its node, or "".
         coordinators: The addresses of the coordinators. Any of them may be active.
         pool_size: The number of slots, each of which is served by one replica actor.
         standbys: The number of additional replica actors that wait for a free slot.
     """
 
     broker_id: int
+    zone: str = ""
     coordinators: tuple[Address, ...]
     pool_size: int = 1
     standbys: int = 0
@@ -170,6 +175,40 @@ class ProcessReport(msgspec.Struct):
     slot: int = -1
 
 
+class PlacementReport(msgspec.Struct, frozen=True):
+    """The result of the placer's last round.
+
+    Attributes:
+        is_complete: Whether the placer has inspected all nodes. The other fields are empty until then.
+        nodes: The number of live Ray nodes.
+        brokers: The node of each broker that should be running, as text.
+        coordinators: The node of each coordinator that should be a voter, as text.
+        removing: The brokers whose removal is not complete. They still have replicas, a vote or processes.
+        problems: The reasons why nodes that the cluster needs cannot be used.
+    """
+
+    is_complete: bool = False
+    nodes: int = 0
+    brokers: dict[int, str] = {}
+    coordinators: dict[int, str] = {}
+    removing: set[int] = set()
+    problems: list[str] = []
+
+
+class MetadataReplica(msgspec.Struct, frozen=True):
+    """A summary of a coordinator's directory.
+
+    Attributes:
+        voter: Its identity in the quorum.
+        end: The epoch and the index of the last entry, or (-1, -1) if the log is unreadable.
+        membership: The newest membership in the log.
+    """
+
+    voter: Voter
+    end: tuple[int, int]
+    membership: Membership
+
+
 class ClusterOverview(msgspec.Struct):
     """The active coordinator's view of the cluster.
 
@@ -177,13 +216,13 @@ class ClusterOverview(msgspec.Struct):
         bootstrap_servers: The addresses of the brokers.
         options: The coordinator's options, without the member token.
         metadata: All topics and their leaders.
-        brokers: The registered brokers, except those that have been replaced.
+        brokers: The registered brokers, except those that have been replaced or removed.
         replica_actors: The registered replica actors.
-        coordinators: The registered coordinators.
+        coordinators: The registered coordinators, except those that are retiring.
         quorum: The state of the Raft quorum.
         sessions: The incarnations of the brokers and replica actors that have a session.
         missing: The actors that should be running but are not ready, by name, each with the reason.
-        problems: The reasons why nodes cannot be used.
+        placement: The placer's report.
     """
 
     bootstrap_servers: str
@@ -195,7 +234,7 @@ class ClusterOverview(msgspec.Struct):
     quorum: QuorumStatus
     sessions: set[str]
     missing: dict[str, str]
-    problems: list[str]
+    placement: PlacementReport
 
 
 def coordinator_name(cluster: str, coordinator_id: int) -> str:

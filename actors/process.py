@@ -168,7 +168,9 @@ def exit_process(error: BaseException) -> None:
 
 def set_up_process(log_file: str, log_level: str) -> None:
     """Configures logging, the interpreter and the resource limits of a process that runs one actor."""
-    log_to_file(log_file, log_level)
+    _log_to_ray(log_level)
+    _log_to_file(log_file)
+    log.info("Started process %d", os.getpid())
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     gc.collect()
     gc.freeze()
@@ -194,21 +196,30 @@ class _LogFileHandler(logging.handlers.RotatingFileHandler):
         return open(self.baseFilename, "a", encoding="utf-8", errors="backslashreplace", opener=open_private)
 
 
-def log_to_file(log_file: str, log_level: str) -> None:
-    """Sends the `rayqueue` logger to a file. If the file cannot be opened, Ray's log files receive the messages."""
+def _log_to_ray(log_level: str) -> None:
+    """Sends the `rayqueue` logger to standard error, which Ray's dashboard and `ray logs` show for the actor."""
+    # Ray would also print every line in the terminal of the job that started the cluster. This line, which Ray's log
+    # monitor interprets, assigns the stream to no job.
+    print(":job_id:rayqueue", file=sys.stderr, flush=True)
     logger = logging.getLogger("rayqueue")
     level = logging.getLevelName(log_level.upper())
     logger.setLevel(level if isinstance(level, int) else logging.INFO)
+    logger.propagate = False
+    _add_handler(logging.StreamHandler(sys.stderr))
+
+
+def _log_to_file(log_file: str) -> None:
+    """Sends the `rayqueue` logger to a file in the data directory too, which outlasts Ray's session."""
     try:
         make_private_directory(Path(log_file).parent)
-        handler = _LogFileHandler(log_file, maxBytes=LOG_FILE_MAX_BYTES, backupCount=LOG_FILE_BACKUPS)
+        _add_handler(_LogFileHandler(log_file, maxBytes=LOG_FILE_MAX_BYTES, backupCount=LOG_FILE_BACKUPS))
     except OSError as error:
-        logger.warning("Failed to open the log file %s: %s", log_file, error)
-        return
+        log.warning("Failed to open the log file %s: %s", log_file, error)
+
+
+def _add_handler(handler: logging.Handler) -> None:
     handler.setFormatter(logging.Formatter(LOG_FORMAT))
-    logger.addHandler(handler)
-    logger.propagate = False
-    logger.info("Started process %d", os.getpid())
+    logging.getLogger("rayqueue").addHandler(handler)
 
 
 def _raise_open_file_limit() -> None:

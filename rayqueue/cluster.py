@@ -1,12 +1,14 @@
-"""Starts, inspects and stops a cluster on Ray.
+"""Starts, inspects, resizes and stops a cluster on Ray.
 
 Importing this module imports Ray, which takes about a second.
 """
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Any
 
@@ -16,25 +18,40 @@ from rayqueue.actors.options import ClusterOverview
 from rayqueue.admin import AdminClient, with_groups
 from rayqueue.client import discovery
 from rayqueue.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.settings import byte_size
+from rayqueue.coordination.drains import RemoveBroker
+from rayqueue.coordination.placement import Location, plan_rebalance
+from rayqueue.coordination.planner import check_selector
+from rayqueue.coordination.recovery import QuorumRecovery
 from rayqueue.coordination.topics import check_cluster_config
-from rayqueue.errors import ConfigError
+from rayqueue.errors import ConfigError, RequestTimeout
+from rayqueue.progress import progress_bar
+from rayqueue.protocol.controller import DrainReason, PartitionInfo
 
 __all__ = [
     "Cluster",
     "ClusterStatus",
     "PartitionStatus",
     "ProcessStatus",
+    "QuorumRecovery",
     "TopicStatus",
     "connect",
+    "recover_quorum",
     "restart",
     "shutdown",
     "start",
     "status",
 ]
 
+log = logging.getLogger(__name__)
 
 DEFAULT_NAME = "default"
+
+MOVE_POLL_INTERVAL_S = 0.25
+# The reassignments of one request must fit into one entry of the metadata log.
+MAX_REASSIGNMENTS_PER_REQUEST = 5_000
 
 
 class Cluster:
@@ -49,6 +66,9 @@ class Cluster:
     """
 
     def __init__(self, overview: ClusterOverview) -> None:
+        self._update(overview)
+
+    def _update(self, overview: ClusterOverview) -> None:
         self.name = overview.options.name
         self.cluster_id = overview.metadata.cluster_id
         self.bootstrap_servers = overview.bootstrap_servers
@@ -75,6 +95,167 @@ class Cluster:
         """Stops the cluster and keeps its data, like `rayqueue.shutdown`."""
         shutdown(self.name)
 
+    def add_broker(self, node: str | None = None) -> int:
+        """Starts another broker, waits until it is ready, and returns its id.
+
+        New partitions use the broker immediately. Call `rebalance` to move existing partitions to it.
+
+        Args:
+            node: The IP address or the id of the Ray node. By default, the broker goes to the eligible node with the
+                fewest brokers. A node is eligible if it matches `node_selector`, or if it is stable and the cluster has
+                no selector.
+
+        Raises:
+            ConfigError: There is no such node, or it lacks this version of rayqueue.
+            StorageError: The data directory cannot be used on the node.
+            RequestTimeout: The broker did not become ready in time.
+        """
+        if node is not None and not isinstance(node, str):
+            raise ConfigError(f"node must be the IP address or the id of a Ray node, not {node!r}.")
+        with ray_session.attached():
+            broker_id, overview = lifecycle.add_broker(self.name, node)
+        self._update(overview)
+        node_ids = {broker.broker_id: broker.node_id for broker in overview.brokers}
+        if overview.placement.nodes > 1 and list(node_ids.values()).count(node_ids.get(broker_id, "")) > 1:
+            log.warning("Broker %d shares its node with another broker, so both fail together.", broker_id)
+        return broker_id
+
+    def remove_broker(self, broker_id: int, throttle: int | str | None = None, timeout_s: float | None = None) -> None:
+        """Moves a broker's replicas and its coordinator's vote to other nodes, and then stops its processes.
+
+        Producers and consumers continue meanwhile. If standard error is a terminal, it shows a progress bar. The
+        removal continues after Ctrl-C or a timeout. Call this method again to wait for it or to change the throttle.
+
+        The node gets no new broker automatically, so the autoscaler can remove it. The method also works for a broker
+        whose node is lost.
+
+        Args:
+            broker_id: The broker to remove.
+            throttle: The maximum rate at which each leader process copies data, in bytes per second or as a size such
+                as `"50MiB"`. It should exceed the rate at which producers write. The default is no limit.
+            timeout_s: The maximum time to wait, in seconds. The default is no limit.
+
+        Raises:
+            ConfigError: The broker does not exist, it is the last one, or the removal was cancelled.
+            InvalidReplicationFactor: A partition has more replicas than there would be brokers.
+            NotEnoughReplicas: One of the broker's partitions is offline, so it cannot be copied.
+            RequestTimeout: The removal did not complete in time.
+        """
+
+        def is_removed(overview: ClusterOverview) -> bool:
+            if any(b.broker_id == broker_id and b.drain is not DrainReason.REMOVAL for b in overview.metadata.brokers):
+                raise ConfigError(f"The removal of broker {broker_id} was cancelled.")
+            return overview.placement.is_complete and broker_id not in overview.placement.removing
+
+        request = RemoveBroker(_check_broker_id(broker_id), _parse_throttle(throttle) or 0)
+        with ray_session.attached():
+            processes = lifecycle.actor_pids(self.name)
+            lifecycle.request_removal(self.name, request)
+            description = f"Moving partitions off broker {broker_id}"
+            self._wait_for_moves(description, lambda p: broker_id in p.replicas, _deadline(timeout_s), is_removed)
+            lifecycle.wait_for_killed_actors(self.name, processes)
+
+    def cancel_broker_removal(self, broker_id: int) -> None:
+        """Returns a broker that is being removed to service. The moves that have started still complete.
+
+        Raises:
+            ConfigError: The broker does not exist.
+        """
+        with ray_session.attached():
+            lifecycle.request_removal(self.name, RemoveBroker(_check_broker_id(broker_id), cancel=True))
+
+    def rebalance(self, throttle: int | str | None = None, timeout_s: float | None = None) -> int:
+        """Spreads the replicas and the leaders evenly over the brokers, and waits until the partitions have moved.
+
+        Each partition is spread over zones and nodes first. Then each broker gets the same number of replicas and
+        leaders of each topic, regardless of their sizes. If the topic with the group offsets was created on a smaller
+        cluster, its replication factor is raised. Partitions with a replica on an offline broker do not move.
+
+        Producers and consumers continue meanwhile. If standard error is a terminal, it shows a progress bar. The moves
+        continue after Ctrl-C or a timeout. Call this method again to wait for them or to change the throttle.
+
+        Args:
+            throttle: As for `remove_broker`.
+            timeout_s: The maximum time to wait, in seconds. The default is no limit.
+
+        Returns:
+            The number of partitions that got other replicas or another preferred leader.
+
+        Raises:
+            RequestTimeout: The moves did not complete in time.
+        """
+
+        def is_moving(partition: PartitionInfo) -> bool:
+            return bool(partition.adding or partition.removing)
+
+        rate, deadline = _parse_throttle(throttle), _deadline(timeout_s)
+        with ray_session.attached(), AdminClient(cluster=self.name) as admin:
+            if rate is not None:
+                admin.reassign_partitions({}, rate)
+            plan = list(_plan_rebalance(self._wait_for_moves("Completing earlier moves", is_moving, deadline)).items())
+            for start in range(0, len(plan), MAX_REASSIGNMENTS_PER_REQUEST):
+                admin.reassign_partitions(dict(plan[start : start + MAX_REASSIGNMENTS_PER_REQUEST]), rate)
+            self._wait_for_moves("Moving partitions", is_moving, deadline)
+            admin.elect_leaders()
+        return len(plan)
+
+    def _wait_for_moves(
+        self,
+        description: str,
+        is_pending: Callable[[PartitionInfo], bool],
+        deadline: float,
+        is_complete: Callable[[ClusterOverview], bool] = lambda _: True,
+    ) -> ClusterOverview:
+        """Shows a progress bar until no partition is pending and the overview is complete, and returns the overview."""
+
+        def poll() -> tuple[ClusterOverview, int]:
+            overview = lifecycle.overview(self.name, lifecycle.START_TIMEOUT_S)
+            return overview, sum(is_pending(one) for topic in overview.metadata.topics for one in topic.partitions)
+
+        overview, pending = poll()
+        with progress_bar(description, pending, enabled=pending > 0) as advance:
+            while not is_complete(overview) or pending:
+                if time.monotonic() > deadline:
+                    raise RequestTimeout(
+                        f"{pending} partitions have not moved yet, and the operation continues in the background. See "
+                        "'rayqueue status'."
+                    )
+                time.sleep(MOVE_POLL_INTERVAL_S)
+                previous, (overview, pending) = pending, poll()
+                advance(previous - pending)
+        self._update(overview)
+        return overview
+
+
+def _plan_rebalance(overview: ClusterOverview) -> dict[tuple[str, int], list[int]]:
+    config, metadata = overview.options.config, overview.metadata
+    locations = {b.broker_id: Location(b.zone, b.node_id) for b in metadata.brokers if b.alive and b.drain is None}
+    assignment = {
+        (topic.name, partition.partition): partition.replicas
+        for topic in metadata.topics
+        for partition in topic.partitions
+        if partition.leader_online and not partition.suspect and locations.keys() >= set(partition.replicas)
+    }
+    factor = config.offsets_topic_replication_factor or config.default_replication_factor or DEFAULT_REPLICAS_MAX
+    return plan_rebalance(assignment, locations, {GROUPS_TOPIC: factor})
+
+
+def _check_broker_id(broker_id: int) -> int:
+    if type(broker_id) is not int:
+        raise ConfigError(f"broker_id must be an integer, not {broker_id!r}.")
+    return broker_id
+
+
+def _parse_throttle(throttle: int | str | None) -> int | None:
+    try:
+        return None if throttle is None else byte_size(1)(throttle)
+    except ValueError as error:
+        raise ConfigError(f"throttle must be {error}, not {throttle!r}.") from None
+
+
+def _deadline(timeout_s: float | None) -> float:
+    return float("inf") if timeout_s is None else time.monotonic() + timeout_s
+
 
 def start(
     name: str = DEFAULT_NAME,
@@ -82,6 +263,7 @@ def start(
     data_dir: str | os.PathLike[str] | None = None,
     config: Any = None,
     *,
+    node_selector: Mapping[str, str] | None = None,
     stay: bool = False,
 ) -> Cluster:
     """Starts a cluster and waits until it is ready. If the cluster is already running, starts any missing processes.
@@ -89,18 +271,25 @@ def start(
     The function uses the Ray cluster that this process is connected to, or the one at `RAY_ADDRESS`, or one that runs
     on this machine. If there is none and `RAY_ADDRESS` is not set, it starts a local Ray instance.
 
+    By default, a new cluster gets one broker on every stable node, which is a node that is neither a spot instance nor
+    a GPU node. Other nodes are used only if there is no stable one. Nodes that join later get no broker, so the
+    autoscaler can remove them. A node that has a broker's directory always gets that broker back.
+
     Args:
         name: The name of the cluster. One Ray cluster can host several rayqueue clusters.
-        brokers: The minimum number of brokers, which are spread over the nodes. By default every node gets one,
-            including nodes that join later.
+        brokers: The minimum number of brokers, which are spread over the zones and nodes. They share nodes if
+            necessary.
         data_dir: The data directory on each node. The default is `RAYQUEUE_DATA_DIR`, or `~/.rayqueue/<name>`. If it
             already contains a cluster, that cluster restarts with its data.
         config: Broker settings and defaults for topic settings, as a dict or a pydantic model.
+        node_selector: The Ray labels of the nodes for brokers, such as `{"rayqueue": "broker"}`. A value can also be
+            `"!value"`, `"in(a,b)"` or `"!in(a,b)"`. Unless `brokers` is given, every matching node gets a broker,
+            including nodes that join later.
         stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
 
     Raises:
-        ConfigError: A setting is invalid, a node lacks this version of rayqueue, or the cluster is running with
-            different settings.
+        ConfigError: A setting is invalid, no node matches the selector, a node lacks this version of rayqueue, the
+            data directory is inside a job's `working_dir`, or the cluster is running with different settings.
         StorageError: The data directory is in use, is not writable, or has lost its metadata.
         ClusterMismatch: The data directories belong to different clusters.
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
@@ -108,19 +297,33 @@ def start(
     """
     ray_actors.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
-        raise ConfigError(f"brokers must be a positive integer, or None for one broker on every node, not {brokers!r}.")
+        raise ConfigError(f"brokers must be a positive integer, or None for the default, not {brokers!r}.")
     parsed = None if config is None else BrokerConfig.parse(config)
     if parsed is not None:
         check_cluster_config(parsed)
+    if node_selector is not None:
+        check_selector(node_selector)
+    selector, level = None if node_selector is None else dict(node_selector), os.environ.get("RAYQUEUE_LOG", "INFO")
     started_ray = ray_session.attach_or_start(stay)
-    level = os.environ.get("RAYQUEUE_LOG", "INFO")
-    directory = None if data_dir is None else os.fspath(data_dir)
     try:
-        return Cluster(lifecycle.start_cluster(name, brokers, directory, parsed, level))
+        directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
+        overview = lifecycle.start_cluster(lifecycle.StartRequest(name, brokers, directory, parsed, selector, level))
     except BaseException:
-        if started_ray and not ray_actors.cluster_names():  # Another cluster may be using this Ray by now.
+        if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
             ray_session.stop_if_started()
         raise
+    _warn_about_few_nodes(overview, brokers or DEFAULT_REPLICAS_MAX)
+    return Cluster(overview)
+
+
+def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
+    used, nodes = len({broker.node_id for broker in overview.brokers}), overview.placement.nodes
+    if used < min(DEFAULT_REPLICAS_MAX, brokers, nodes):
+        log.warning(
+            f"Cluster {overview.options.name!r} has brokers on only {used} of the {nodes} Ray nodes. It needs brokers "
+            "on three nodes to survive the loss of one. By default, spot nodes, GPU nodes and nodes that join later "
+            "get no broker. Choose the nodes with node_selector, or run 'rayqueue broker add'."
+        )
 
 
 def connect(name: str = DEFAULT_NAME) -> Cluster:
@@ -175,6 +378,42 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
     return restarted
 
 
+def recover_quorum(
+    name: str = DEFAULT_NAME,
+    data_dir: str | os.PathLike[str] | None = None,
+    *,
+    confirm: Callable[[QuorumRecovery], bool],
+) -> Cluster | None:
+    """Brings a cluster back after a majority of its coordinators has been lost permanently.
+
+    The surviving coordinator with the most recent metadata becomes the only voter, and all processes restart. The last
+    metadata changes can be lost, and so can the records that only the lost brokers had. The lost brokers are replaced
+    as soon as eligible nodes are free. If the lost nodes can return with their disks, start them instead.
+
+    Args:
+        name: The name of the cluster.
+        data_dir: The data directory, if the cluster has been shut down. The default is that of `start`.
+        confirm: Receives the consequences before anything is changed, and returns whether to continue.
+
+    Returns:
+        The running cluster. It is `None` if the recovery was declined, or if the cluster had been shut down. In the
+        second case, call `start` with the same settings as before.
+
+    Raises:
+        ConfigError: The quorum needs no recovery, or the data directory contains no cluster.
+        StorageError: No readable metadata has survived.
+        ClusterNotRunning: Ray is not running.
+    """
+    ray_actors.check_cluster_name(name)
+    with ray_session.attached():
+        directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
+        recovery, _ = lifecycle.recover_quorum(name, directory, None)
+        if not confirm(recovery):
+            return None
+        _, overview = lifecycle.recover_quorum(name, directory, recovery)
+    return None if overview is None else Cluster(overview)
+
+
 def shutdown(name: str = DEFAULT_NAME) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
@@ -191,6 +430,6 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
         return False
     discovery.forget(name)
     was_running = lifecycle.shut_down_cluster(name)
-    if not ray_actors.cluster_names():
+    if not lifecycle.cluster_names():
         ray_session.stop_if_started()
     return was_running

@@ -30,7 +30,8 @@ class ProcessStatus:
         log_file: The path of the log file on its node.
         started_ms: The time of the most recent start in milliseconds since the epoch, or 0 if it is unknown.
         coordinator_id: The id of a coordinator, or -1.
-        standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
+        standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created. For a
+            broker that is out of service, `"removing"`, `"draining"` or `"lost"`.
     """
 
     role: str
@@ -368,7 +369,8 @@ def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[st
         if p.role in ("coordinator", "broker") and p.state == "gone" and p.node_id and p.node_id not in nodes:
             lost.setdefault(p.node_id, []).append(_process_name(p))
     problems = [
-        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node, or replace the node."
+        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node. Otherwise it is "
+        "replaced after broker.replacement.timeout.ms."
         for node_id, names in lost.items()
     ]
     for actor, p in processes.items():
@@ -379,6 +381,20 @@ def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[st
             problems.append(f"{actor} {verb} {p.state}" + (f": {p.problem}" if p.problem else "."))
         elif p.problem:
             problems.append(f"{actor}: {p.problem}")
+    return problems
+
+
+def drain_problems(status: ClusterStatus) -> list[str]:
+    """Describe each broker that is out of service and has replicas that are not moving."""
+    problems = []
+    for broker in status.brokers:
+        partitions = [p for t in status.topics for p in t.partitions if broker.broker_id in p.replicas]
+        if broker.standing and (stuck := sum(broker.broker_id not in p.removing for p in partitions)):
+            problems.append(
+                f"Broker {broker.broker_id} is out of service ({broker.standing}), and {stuck} of its replicas have "
+                "not started to move. They need an online leader and another broker. If no broker is starting, add a "
+                "node or run 'rayqueue broker add'."
+            )
     return problems
 
 

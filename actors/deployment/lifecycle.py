@@ -1,4 +1,4 @@
-"""Starts, restarts and shuts down a cluster on Ray. `rayqueue.cluster` is the public interface."""
+"""Starts, resizes, restarts, recovers and shuts down a cluster on Ray. `rayqueue.cluster` is the public interface."""
 
 from __future__ import annotations
 
@@ -6,29 +6,33 @@ import logging
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-import ray
-
 from rayqueue.actors.data_files import new_token
-from rayqueue.actors.deployment import nodes, ray_actors
-from rayqueue.actors.deployment.nodes import NodeReport
+from rayqueue.actors.deployment import nodes, ray_actors, ray_session
+from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster, uses_ray_client
+from rayqueue.actors.deployment.nodes import LOOPBACK_HOSTS, NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
 from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, ProcessReport, broker_name, coordinator_name
 from rayqueue.config.broker import BrokerConfig, default_data_dir
-from rayqueue.coordination.placement import UNRESPONSIVE_MS
+from rayqueue.coordination.drains import RemoveBroker
+from rayqueue.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.coordination.recovery import QuorumRecovery
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
     ConfigError,
+    NotController,
     RayQueueError,
     RequestTimeout,
     StorageError,
     from_code,
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rayqueue.cluster")
 
 POLL_INTERVAL_S = 0.05
 START_TIMEOUT_S = 90.0
@@ -37,10 +41,16 @@ OVERVIEW_ATTEMPT_S = 2.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
 MAX_WAITING_S = 15.0
 CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
-STOP_TIMEOUT_S = 15.0
 EXIT_TIMEOUT_S = 10.0
 
 
+@on_cluster
+def cluster_names() -> list[str]:
+    """Returns the names of the clusters that have at least one actor."""
+    return ray_actors.cluster_names()
+
+
+@on_cluster
 def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> ClusterOverview:
     """Returns the active coordinator's overview, waiting for an election if necessary.
 
@@ -67,29 +77,79 @@ def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> Cluster
     )
 
 
-def _call_coordinators(name: str, method: str, *args: Any) -> None:
-    """Calls every coordinator, because any of them can become active next."""
-    coordinators = ray_actors.find_all(name, "coordinator")
-    ray_actors.call_all(coordinators, method, *args, timeout_s=REPORT_TIMEOUT_S, level=logging.WARNING)
+def _call_active(name: str, method: str, *args: Any, retry_on: type[RayQueueError] = BrokerNotAvailable) -> Any:
+    """Calls the active coordinator. A method that is not idempotent must be retried only on `NotController`."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while True:
+        active = ray_actors.find(coordinator_name(name, overview(name, START_TIMEOUT_S).options.coordinator_id))
+        try:
+            if active is not None:
+                return ray_actors.call(active, method, *args, timeout_s=START_TIMEOUT_S)
+        except retry_on as error:
+            if time.monotonic() > deadline:
+                raise RequestTimeout(f"The request did not complete within {START_TIMEOUT_S:g} s. {error}") from error
+        time.sleep(POLL_INTERVAL_S)
 
 
 # Starting
 
 
-def start_cluster(
-    name: str, brokers: int | None, data_dir: str | None, config: BrokerConfig | None, log_level: str
-) -> ClusterOverview:
+@dataclass(frozen=True)
+class StartRequest:
+    """The arguments of `rayqueue.start`. `None` accepts whatever a running cluster uses."""
+
+    name: str
+    brokers: int | None
+    data_dir: str | None
+    config: BrokerConfig | None
+    node_selector: dict[str, str] | None
+    log_level: str
+
+
+def resolve_data_dir(data_dir: str) -> str:
+    """Makes a path absolute, unless it starts with `~`, which each node expands itself.
+
+    Raises:
+        ConfigError: Ray would delete the directory, or it is relative to a working directory on another machine.
+    """
+    if data_dir.startswith("~"):
+        return data_dir
+    if uses_ray_client() and not os.path.isabs(data_dir):
+        raise ConfigError(f"With Ray Client, data_dir must be an absolute path on the nodes, not {data_dir!r}.")
+    path = os.path.abspath(data_dir)
+    if nodes.is_in_runtime_env_cache(path):
+        raise ConfigError(
+            f"The data directory {path} is inside a job's working_dir or another runtime environment, which Ray "
+            "deletes after the job. Pass an absolute data_dir on a persistent disk."
+        )
+    return path
+
+
+@on_cluster
+def start_cluster(request: StartRequest) -> ClusterOverview:
     """Starts the missing actors of a cluster and waits until all of them are ready. See `rayqueue.start`.
 
     Concurrent calls are safe. Ray lets one of them create the first coordinator, and the others join that cluster. Only
     the call that created the cluster shuts it down after a failure.
     """
-    created, is_new = None, False
-    if not _is_active(name):
-        plans, reports = _plan_coordinators(name, brokers, data_dir, config or BrokerConfig.parse(), log_level)
-        is_new = not plans[0].cluster_id
-        log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
-        created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
+    if _is_active(request.name):
+        return _wait_for_start(request, None, is_new=False)
+    data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
+    # Only the first coordinators are created here. All other actors inherit the runtime environment from them.
+    return in_clean_job(partial(_start_coordinators, request, data_dir))
+
+
+def _start_coordinators(request: StartRequest, data_dir: str) -> ClusterOverview:
+    plans, reports = _plan_coordinators(request, data_dir)
+    is_new = not plans[0].cluster_id
+    log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
+    created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
+    return _wait_for_start(request, created, is_new)
+
+
+def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) -> ClusterOverview:
+    """Completes a start. `created` is the first coordinator if this call has created it."""
+    name = request.name
     first = created if created is not None else next(iter(ray_actors.find_all(name, "coordinator").values()), None)
     has_controller = False
     try:
@@ -98,11 +158,11 @@ def start_cluster(
         if is_new and (len(ray_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
             ray_actors.call(first, "format", timeout_s=START_TIMEOUT_S)
         if created is None:
-            _check_same_settings(overview(name, START_TIMEOUT_S).options, data_dir, config)
-            _call_coordinators(name, "request_brokers", brokers)
+            _check_same_settings(overview(name, START_TIMEOUT_S).options, request)
         has_controller = True
         log.info("Waiting for the brokers...")
-        return _wait_until_ready(name, first)
+        _call_active(name, "ensure_brokers", request.brokers)
+        return _wait_until_ready(name)
     except BaseException as error:
         # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.
         may_recover = isinstance(error, RequestTimeout) or (has_controller and isinstance(error, RayQueueError))
@@ -122,37 +182,32 @@ def _is_active(name: str) -> bool:
         return False
 
 
-def _check_same_settings(running: CoordinatorOptions, data_dir: str | None, config: BrokerConfig | None) -> None:
+def _check_same_settings(running: CoordinatorOptions, request: StartRequest) -> None:
     """Raises `ConfigError` if the running cluster would ignore one of the caller's arguments."""
     name, advice = running.name, "Shut it down first, or choose another cluster name."
-    if data_dir is not None and _normalize_data_dir(data_dir) != running.requested_data_dir:
+    if request.data_dir not in (None, running.requested_data_dir):
         current = running.requested_data_dir
-        raise ConfigError(f"Cluster {name!r} is already running in {current}, not {data_dir}. {advice}")
-    if config is not None and (names := config.differing(running.config)):
+        raise ConfigError(f"Cluster {name!r} is already running in {current}, not {request.data_dir}. {advice}")
+    if request.node_selector not in (None, running.node_selector):
+        raise ConfigError(f"Cluster {name!r} is running with the node selector {running.node_selector}. {advice}")
+    if request.config is not None and (names := request.config.differing(running.config)):
         raise ConfigError(f"Cluster {name!r} is running with different settings ({', '.join(names)}). {advice}")
 
 
-def _normalize_data_dir(data_dir: str) -> str:
-    """Makes a path absolute, unless it starts with `~`, which each node expands itself."""
-    return data_dir if data_dir.startswith("~") else os.path.abspath(data_dir)
-
-
-def _plan_coordinators(
-    name: str, brokers: int | None, data_dir: str | None, config: BrokerConfig, log_level: str
-) -> tuple[list[CoordinatorOptions], list[NodeReport]]:
+def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[CoordinatorOptions], list[NodeReport]]:
     """Returns the options of the initial coordinators, and the reports of all nodes.
 
     An existing cluster gets one coordinator for each replica of its metadata. A new one gets a single coordinator.
     """
-    requested_data_dir = _normalize_data_dir(data_dir or default_data_dir(name, os.environ))
-    reports, python_path = nodes.probe_all(requested_data_dir)
-    for report in reports:
-        nodes.check_version(report)
-    cluster_id, placement = nodes.find_existing_cluster(reports, python_path)
+    config, selector = request.config or BrokerConfig.parse(), request.node_selector or {}
+    reports, python_path = nodes.probe_all(data_dir)
+    cluster_id = nodes.find_cluster_id(reports)
+    # A node that gets no process does not need rayqueue or the data directory.
+    _check_usable(report for report in reports if report.brokers or report.coordinators)
+    placement = {one.voter.coordinator_id: node for one, node in nodes.find_metadata(reports, python_path)}
     if not placement:
-        own_node_id = ray.get_runtime_context().get_node_id()
-        placement = {0: next((report for report in reports if report.node_id == own_node_id), reports[0])}
-    loopback = nodes.is_loopback(config.listen_host, [report.address for report in reports])
+        placement = {0: _first_node(reports, selector)}
+    loopback = ray_session.is_private() if config.listen_host is None else config.listen_host in LOOPBACK_HOSTS
     # The tokens are chosen here, so that all coordinators agree even if one of them has lost its files.
     token = config.token or (None if loopback else _stored_or_new_token(report.token for report in reports))
     member_token = _stored_or_new_token(report.member_token for report in reports)
@@ -160,22 +215,45 @@ def _plan_coordinators(
         raise ConfigError("The setting token must differ from the cluster's member token, which is not for clients.")
     plans = [
         CoordinatorOptions(
-            name=name,
+            name=request.name,
             cluster_id=cluster_id,
             config=config,
             token=token,
             member_token=member_token,
-            log_level=log_level,
+            log_level=request.log_level,
             python_path=python_path,
             coordinator_id=coordinator_id,
-            requested_data_dir=requested_data_dir,
-            brokers=brokers,
+            requested_data_dir=data_dir,
+            brokers=request.brokers,
+            node_selector=selector,
             loopback=loopback,
             **nodes.node_options(node, config, loopback),
         )
         for coordinator_id, node in sorted(placement.items())
     ]
     return plans, reports
+
+
+def _first_node(reports: list[NodeReport], selector: dict[str, str]) -> NodeReport:
+    """Returns the node for the first coordinator of a new cluster."""
+    eligible = eligible_nodes(reports, selector)
+    if not eligible:
+        found = "; ".join(
+            f"{node} has { {k: node.labels[k] for k in selector if k in node.labels} }" for node in reports
+        )
+        raise ConfigError(
+            f"No node matches the node selector {selector}. Start the nodes with 'ray start --labels', or wait until "
+            f"they have joined. Of those labels, node {found}."
+        )
+    first = least_loaded(coordinator_nodes(eligible, reports))
+    _check_usable([*eligible, first])
+    return first
+
+
+def _check_usable(reports: Iterable[NodeReport]) -> None:
+    for report in reports:
+        if report.error is not None:
+            raise report.error
 
 
 def _stored_or_new_token(stored: Iterable[str]) -> str:
@@ -232,17 +310,22 @@ def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _wait_until_ready(name: str, first: Any) -> ClusterOverview:
-    """Waits until all brokers and their actors are ready."""
+def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOverview:
+    """Waits until the coordinators are ready, and so are all brokers with their actors, or only the given broker."""
+
+    def is_awaited(actor: str) -> bool:
+        parsed = ActorName.parse(actor)
+        return parsed.role == "coordinator" or broker_id in (None, parsed.member_id)
+
     deadline, monitor = time.monotonic() + START_TIMEOUT_S, _StartMonitor()
     while True:
-        _existing_coordinators(name, first)
         cluster = overview(name, START_TIMEOUT_S)
+        missing = {actor: reason for actor, reason in cluster.missing.items() if is_awaited(actor)}
         # A broker has a session before it has finished starting, so only the broker knows when it is ready.
-        actors = cluster.missing or [broker_name(name, broker.broker_id) for broker in cluster.brokers]
+        actors = missing or filter(is_awaited, (broker_name(name, broker.broker_id) for broker in cluster.brokers))
         reports = ray_actors.reports(ray_actors.find_each(actors))
         starting = {actor: "is starting" for actor, report in reports.items() if report.state == "starting"}
-        missing = cluster.missing or starting
+        missing = missing or starting
         if not missing:
             return cluster
         for actor in missing.keys() & reports.keys():
@@ -254,45 +337,85 @@ def _wait_until_ready(name: str, first: Any) -> ClusterOverview:
         time.sleep(POLL_INTERVAL_S)
 
 
+# Adding and removing brokers
+
+
+@on_cluster
+def add_broker(name: str, node: str | None) -> tuple[int, ClusterOverview]:
+    """Starts another broker and waits until it is ready. Returns its id and the new overview."""
+    broker_id = _call_active(name, "add_broker", node, retry_on=NotController)
+    log.info("Waiting for broker %d...", broker_id)
+    try:
+        return broker_id, _wait_until_ready(name, broker_id)
+    except RayQueueError as error:
+        advice = f"The broker keeps trying to start. To give it up, run 'rayqueue broker remove {broker_id}'."
+        raise type(error)(f"{str(error).rstrip('.')}. {advice}") from error
+
+
+@on_cluster
+def request_removal(name: str, request: RemoveBroker) -> None:
+    """Starts or cancels the removal of a broker, without waiting for its replicas to move."""
+    _call_active(name, "remove_broker", request)
+
+
+@on_cluster
+def actor_pids(name: str) -> set[tuple[str, int]]:
+    """Returns the node id and the pid of each of a cluster's actors."""
+    return ray_actors.actor_pids(name)
+
+
+@on_cluster
+def wait_for_killed_actors(name: str, before: set[tuple[str, int]]) -> None:
+    """Waits for the exit of those processes in `before`, an earlier result of `actor_pids`, that are no longer actors.
+
+    Raises:
+        StorageError: A process did not exit.
+    """
+    _wait_for_exits(name, before - ray_actors.actor_pids(name))
+
+
+def _wait_for_exits(name: str, processes: set[tuple[str, int]]) -> None:
+    if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
+        raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
+
+
 # Shutting down
 
 
+@on_cluster
 def shut_down_cluster(name: str) -> bool:
     """Stops all actors of a cluster and waits until their processes have exited. Returns whether there were any.
 
     Raises:
         StorageError: A process did not exit.
     """
-    _call_coordinators(name, "stop_placing")
+    # Any of the coordinators can become active next.
+    coordinators = ray_actors.find_all(name, "coordinator")
+    ray_actors.call_all(coordinators, "stop_placing", timeout_s=REPORT_TIMEOUT_S, level=logging.WARNING)
     if not ray_actors.actor_names(name):
         return False
     processes = ray_actors.actor_pids(name)
     # The coordinators stop first, so that they do not elect new leaders during the shutdown. They are killed last,
     # because the cluster counts as running while they exist.
     coordinators = ray_actors.find_all(name, "coordinator")
-    _stop(coordinators)
+    ray_actors.stop(coordinators)
     # Brokers would restart the other actors, and group coordinators write to replica actors.
     for role in ("broker", "groups", "replica"):
         handles = ray_actors.find_all(name, role)
-        _stop(handles)
+        ray_actors.stop(handles)
         processes |= ray_actors.actor_pids(name)  # An actor that has just started had no pid before.
         for handle in handles.values():
             ray_actors.kill(handle)
     for handle in coordinators.values():
         ray_actors.kill(handle)
-    if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
-        raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
+    _wait_for_exits(name, processes)
     return True
-
-
-def _stop(handles: dict[str, Any]) -> None:
-    """Stops actors cleanly and concurrently. The caller kills them afterwards, whether or not they responded."""
-    ray_actors.call_all(handles, "stop", timeout_s=STOP_TIMEOUT_S, level=logging.WARNING)
 
 
 # Rolling restart
 
 
+@on_cluster
 def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: float) -> list[int]:
     """Restarts brokers one at a time. If `broker_ids` is None, it restarts all brokers and then the coordinators.
 
@@ -315,7 +438,7 @@ def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: floa
     for broker_id in chosen:
         incarnations = {one.broker_id: one.incarnation for one in _wait_until_healthy(name, timeout_s).brokers}
         log.info("Restarting broker %d...", broker_id)
-        _remove_broker(name, broker_id)
+        _shut_down_broker(name, broker_id)
         _wait_until_healthy(name, timeout_s, replaced=incarnations[broker_id])
     if broker_ids is None:
         active = coordinator_name(name, overview(name).options.coordinator_id)
@@ -327,28 +450,17 @@ def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: floa
     return chosen
 
 
-def _remove_broker(name: str, broker_id: int) -> None:
+def _shut_down_broker(name: str, broker_id: int) -> None:
     """Moves a broker's leaders away and kills its actors. The placer then starts the broker again."""
-    broker = broker_name(name, broker_id)
-    handles = ray_actors.find_each(one for one in ray_actors.actor_names(name) if f"{one}/".startswith(f"{broker}/"))
-    if broker not in handles:
+    broker = ray_actors.find(broker_name(name, broker_id))
+    if broker is None:
         raise BrokerNotAvailable(f"Broker {broker_id} is not running. Run 'rayqueue status' for details.")
-    # The broker stops first, because it would restart the others. The standbys are next, because they would take over.
-    without_slot = {actor for actor, report in ray_actors.reports(handles).items() if report.slot < 0}
-    order = sorted(handles, key=lambda actor: (actor != broker, actor not in without_slot))
     timeout_s = CONTROLLED_SHUTDOWN_TIMEOUT_S
-    if remaining := ray_actors.call(handles[broker], "controlled_shutdown", timeout_s, timeout_s=2 * timeout_s):
+    if remaining := ray_actors.call(broker, "controlled_shutdown", timeout_s, timeout_s=2 * timeout_s):
         log.warning(
             "%d partitions have no other in-sync replica and are offline until broker %d restarts", remaining, broker_id
         )
-    try:
-        for actor in order:
-            _stop({actor: handles[actor]})
-    finally:
-        # This also runs after Ctrl-C, because a stopped actor is not replaced while it keeps its name. The broker's
-        # name is released last, so that its successor does not find the old actors.
-        for actor in reversed(order):
-            ray_actors.kill(handles[actor])
+    ray_actors.stop_broker(name, broker_id)
 
 
 def _restart_coordinator(actor: str, timeout_s: float) -> None:
@@ -357,7 +469,7 @@ def _restart_coordinator(actor: str, timeout_s: float) -> None:
         return
     before = ray_actors.reports(handles).get(actor)
     try:
-        _stop(handles)
+        ray_actors.stop(handles)
     finally:  # After Ctrl-C, the coordinator must not remain stopped.
         ray_actors.kill(handles[actor], restart=True)
     deadline = time.monotonic() + timeout_s
@@ -399,3 +511,71 @@ def _health_problems(cluster: ClusterOverview, replaced: str) -> list[str]:
             if partition.under_replicated
         ),
     ]
+
+
+# Recovering the quorum
+
+
+@on_cluster
+def recover_quorum(
+    name: str, data_dir: str | None, confirmed: QuorumRecovery | None
+) -> tuple[QuorumRecovery, ClusterOverview | None]:
+    """Plans or performs a recovery. See `rayqueue.cluster.recover_quorum`.
+
+    Args:
+        name: The name of the cluster.
+        data_dir: The data directory, which is needed only if no coordinator is running.
+        confirmed: The plan that the operator has accepted, or None to only return the plan.
+
+    Returns:
+        The plan, and the overview if the cluster has been restarted.
+    """
+    if _is_active(name):
+        raise ConfigError(f"Cluster {name!r} has an active coordinator, so its quorum needs no recovery.")
+    coordinators = ray_actors.find_all(name, "coordinator")
+    responses = ray_actors.call_all(coordinators, "start_options", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
+    running: CoordinatorOptions | None = next(iter(responses.values()), None)
+    data_dir = running.requested_data_dir if running else data_dir or default_data_dir(name, os.environ)
+    recover = _find_survivor(data_dir)
+    plan = recover(True)
+    if confirmed is None:
+        return plan, None
+    if plan != confirmed:
+        raise ConfigError("The nodes have changed since the recovery was confirmed. Nothing was changed. Try again.")
+    # Every process must restart, because it may have loaded metadata that the survivor lacks.
+    log.info("Stopping the remaining processes...")
+    shut_down_cluster(name)
+    recover(False)
+    if running is None:
+        return plan, None
+    selector = running.node_selector or None
+    # A lower number of brokers than before keeps the start from replacing the lost ones on the surviving node.
+    brokers = None if running.brokers is None else 1
+    return plan, start_cluster(StartRequest(name, brokers, data_dir, running.config, selector, running.log_level))
+
+
+def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
+    """Finds the most advanced metadata log, and returns a function that recovers it, with `dry_run` as its argument."""
+    from rayqueue.actors import coordinator_directory  # See `nodes.find_metadata`.
+
+    reports, python_path = nodes.probe_all(data_dir)
+    # A node that does not respond may have a newer log or more replicas.
+    _check_usable(one for one in reports if one.brokers or one.coordinators or (one.error and one.error.retriable))
+    if not nodes.find_cluster_id(reports):
+        raise ConfigError(f"No node has a cluster in {data_dir}. Pass the cluster's data directory.")
+    replicas = nodes.find_metadata(reports, python_path)
+    survivor, node = replicas[0]
+    readable = [replica.voter for replica, _ in replicas if replica.membership.voters]
+    if len(set(readable) & set(survivor.membership.voters)) >= survivor.membership.majority:
+        raise ConfigError(
+            "A majority of the coordinators still have their metadata, so the quorum needs no recovery. Run 'rayqueue "
+            "start', and see 'rayqueue status' for the reason why they do not elect a leader."
+        )
+    brokers = {broker_id for report in reports for broker_id in report.brokers}
+
+    def recover(dry_run: bool) -> QuorumRecovery:
+        arguments = node.data_dir, survivor.voter, brokers, dry_run
+        task = nodes.run_on_node(node.node_id, python_path, coordinator_directory.recover_quorum, *arguments)
+        return ray_actors.result(task, "recover_quorum", START_TIMEOUT_S)
+
+    return recover

@@ -5,59 +5,59 @@ The tasks are nested functions, so Ray pickles them by value. A node that lacks 
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import ray
+import ray._private.state
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
+from rayqueue.actors.options import MetadataReplica
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, StorageError
+from rayqueue.coordination.planner import Node, eligible_nodes, least_loaded
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, RayQueueError, StorageError
 
 log = logging.getLogger(__name__)
 
 PROBE_TIMEOUT_S = 60.0
+RUNTIME_ENV_TIMEOUT_S = 600.0
+
+HEAD_RESOURCE = "node:__internal_head__"
+ACCELERATOR_LABEL = "ray.io/accelerator-type"
 
 LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 
 
 @dataclass(frozen=True)
-class NodeReport:
-    """The result of probing a node.
+class NodeReport(Node):
+    """A node, and the result of probing it. A node that has not been probed is not usable and has no error.
 
     Attributes:
-        node_id: The id of the Ray node.
-        address: Its IP address.
-        version: Its version of rayqueue, or "" if it has none.
+        error: The reason why the node is not usable.
         package_path: The directory from which it imported rayqueue.
-        import_error: The reason why the import failed.
         data_dir: The absolute path of the data directory on the node.
         cpus: The number of cores.
         workers_are_niced: Whether Ray gives its workers a low CPU priority.
         cluster_ids: The clusters that have data in the directory.
-        brokers: The cluster id of each broker directory, by broker id.
-        coordinators: The directory id of each coordinator directory, by coordinator id.
         token: The stored client token, or "".
         member_token: The stored member token, or "".
     """
 
-    node_id: str
-    address: str
-    version: str = ""
+    error: RayQueueError | None = None
     package_path: str = ""
-    import_error: str = ""
     data_dir: str = ""
     cpus: int = 1
     workers_are_niced: bool = False
     cluster_ids: frozenset[str] = frozenset()
-    brokers: dict[int, str] = field(default_factory=dict)
-    coordinators: dict[int, str] = field(default_factory=dict)
     token: str = field(default="", repr=False)
     member_token: str = field(default="", repr=False)
 
@@ -67,9 +67,21 @@ def first_line(error: BaseException) -> str:
     return str(error).partition("\n")[0]
 
 
-def alive_nodes() -> dict[str, str]:
-    """Returns the address of each node that Ray considers alive, by node id."""
-    return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+def list_nodes() -> list[NodeReport]:
+    """Returns the nodes that Ray considers alive, without probing them."""
+    draining = ray._private.state.state.get_draining_nodes()
+    return [
+        NodeReport(
+            node_id=node["NodeID"],
+            address=node["NodeManagerAddress"],
+            labels=node["Labels"],
+            is_head=HEAD_RESOURCE in node["Resources"],
+            has_gpu=bool(node["Resources"].get("GPU") or node["Labels"].get(ACCELERATOR_LABEL)),
+            is_draining=node["NodeID"] in draining,
+        )
+        for node in ray.nodes()
+        if node["Alive"]
+    ]
 
 
 def package_path() -> str:
@@ -104,11 +116,6 @@ def finished(tasks: dict[str, Any], timeout_s: float) -> list[str]:
 # Addresses
 
 
-def is_loopback(listen_host: str | None, node_addresses: Collection[str]) -> bool:
-    """Returns whether the cluster is only reachable from its own machine."""
-    return len(set(node_addresses)) <= 1 if listen_host is None else listen_host in LOOPBACK_HOSTS
-
-
 def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict[str, Any]:
     """Returns the fields of `ActorOptions` that depend on the node."""
     own_host = "127.0.0.1" if loopback else node.address
@@ -136,10 +143,29 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
         from pathlib import Path
 
         root = Path(os.path.abspath(os.path.expanduser(data_dir)))
+        try:
+            entries = os.listdir(root)
+        except FileNotFoundError:
+            entries = []
+        if "identity.json" in entries:
+            raise ValueError(f"It belongs to a single broker or coordinator. The cluster's directory is {root.parent}.")
+        brokers, coordinators, cluster_ids = set(), {}, set()
+        for entry in entries:
+            path = root / entry / "identity.json"
+            if (match := re.fullmatch(r"(coordinator-)?([0-9]+)", entry)) and path.exists():
+                identity = json.loads(path.read_bytes())
+                cluster_ids.add(identity["cluster_id"])
+                if match[1]:
+                    coordinators[int(match[2])] = identity["directory_id"]
+                else:
+                    brokers.add(int(match[2]))
         result: dict[str, Any] = {
             "data_dir": str(root),
             "cpus": os.cpu_count() or 1,
             "workers_are_niced": os.nice(0) > 0,
+            "cluster_ids": frozenset(cluster_ids - {""}),
+            "brokers": frozenset(brokers),
+            "coordinators": coordinators,
         }
         try:
             import rayqueue
@@ -151,89 +177,76 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
             from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, read_token
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
-        try:
-            entries = os.listdir(root)
-        except FileNotFoundError:
-            return result
-        if "identity.json" in entries:
-            raise ValueError(f"It belongs to a single broker or coordinator. The cluster's directory is {root.parent}.")
-        brokers, coordinators, cluster_ids = {}, {}, set()
-        for entry in entries:
-            path = root / entry / "identity.json"
-            if (match := re.fullmatch(r"(coordinator-)?([0-9]+)", entry)) and path.exists():
-                identity = json.loads(path.read_bytes())
-                cluster_ids.add(identity["cluster_id"])
-                if match[1]:
-                    coordinators[int(match[2])] = identity["directory_id"]
-                else:
-                    brokers[int(match[2])] = identity["cluster_id"]
-        return {
-            **result,
-            "cluster_ids": frozenset(cluster_ids - {""}),
-            "brokers": brokers,
-            "coordinators": coordinators,
-            "token": read_token(root / CLIENT_TOKEN_FILE),
-            "member_token": read_token(root / MEMBER_TOKEN_FILE),
-        }
+        tokens = {"token": read_token(root / CLIENT_TOKEN_FILE), "member_token": read_token(root / MEMBER_TOKEN_FILE)}
+        return {**result, **tokens}
 
     return run_on_node(node_id, python_path, probe_node, data_dir)
 
 
-def probe_result(task: Any, node_id: str, address: str, data_dir: str) -> NodeReport:
-    """Waits for a probe.
+def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
+    """Returns the result of a probe without waiting for it.
 
-    Raises:
-        BrokerNotAvailable: The node did not respond.
-        StorageError: The data directory cannot be used on the node.
+    The report's error is `BrokerNotAvailable` if the node has not responded, `StorageError` if the data directory
+    cannot be used there, and `ConfigError` if the node cannot run this release.
     """
-    node = f"node {address} ({node_id[:8]})"
     try:
-        return NodeReport(node_id, address, **ray.get(task, timeout=PROBE_TIMEOUT_S))
+        result = ray.get(task, timeout=0)
     except ray.exceptions.RayTaskError as error:
-        raise StorageError(f"Cannot use the data directory {data_dir} on {node}: {error.cause}") from error
+        problem = f"Cannot use the data directory {data_dir} on node {node}: {error.cause}"
+        return dataclasses.replace(node, error=StorageError(problem))
+    except ray.exceptions.RuntimeEnvSetupError as error:
+        return dataclasses.replace(node, error=ConfigError(f"Node {node} cannot set up the runtime_env. {error}"))
     except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"No response from {node}: {first_line(error)}") from error
+        return dataclasses.replace(node, error=BrokerNotAvailable(f"No response from node {node}: {first_line(error)}"))
+    version, import_error = result.pop("version", ""), result.pop("import_error", "")
+    if version == rayqueue.__version__ and not import_error:
+        return dataclasses.replace(node, is_usable=True, **result)
+    finding = f"has rayqueue {version}" if version else "cannot import rayqueue"
+    problem = (
+        f"Node {node} {finding}{f' ({import_error})' if import_error else ''}. Install "
+        f"rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
+    )
+    return dataclasses.replace(node, error=ConfigError(problem), **result)
 
 
 def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
-    """Probes all nodes.
+    """Probes all nodes that are not draining. Nodes that die in the meantime are omitted.
 
     Returns:
         The reports, and the `python_path` for the actors. It is set if the workers on this machine would not import
         the same copy of rayqueue as this process.
     """
-    nodes = alive_nodes()
 
     def probe(python_path: str) -> list[NodeReport]:
-        tasks = {node_id: start_probe(node_id, data_dir, python_path) for node_id in nodes}
-        return [probe_result(task, node_id, nodes[node_id], data_dir) for node_id, task in tasks.items()]
+        nodes = [node for node in list_nodes() if not node.is_draining]
+        tasks = {node.node_id: start_probe(node.node_id, data_dir, python_path) for node in nodes}
+        # A node may first have to install the packages of the runtime environment.
+        finished(tasks, RUNTIME_ENV_TIMEOUT_S if ray.get_runtime_context().runtime_env else PROBE_TIMEOUT_S)
+        alive = {node.node_id for node in list_nodes()}
+        return [probe_result(tasks[node.node_id], node, data_dir) for node in nodes if node.node_id in alive]
 
     reports, own_address = probe(""), ray.util.get_node_ip_address()
-    if all(report.package_path == package_path() for report in reports if report.address == own_address):
+    paths = {report.package_path for report in reports if report.address == own_address and report.data_dir}
+    if all(path == package_path() or is_in_runtime_env_cache(path) for path in paths):
         return reports, ""
     return probe(package_path()), package_path()
 
 
-def check_version(report: NodeReport) -> None:
-    """Raises `ConfigError` unless the node can run this version of rayqueue."""
-    version = rayqueue.__version__
-    if report.version != version or report.import_error:
-        finding = f"has rayqueue {report.version}" if report.version else "cannot import rayqueue"
-        detail = f" ({report.import_error})" if report.import_error else ""
-        raise ConfigError(
-            f"Node {report.address} ({report.node_id[:8]}) {finding}{detail}. Install rayqueue=={version} on that node."
-        )
+def is_in_runtime_env_cache(path: str) -> bool:
+    """Returns whether a path is inside a `working_dir` or another runtime environment, which Ray deletes after use."""
+    parts = Path(path).resolve().parts
+    return bool(path) and any(a.startswith("session_") and b == "runtime_resources" for a, b in pairwise(parts))
 
 
 # Existing data
 
 
-def find_existing_cluster(reports: list[NodeReport], python_path: str) -> tuple[str, dict[int, NodeReport]]:
-    """Returns the id of the cluster on the nodes' disks, or "", and the node for each of its coordinators.
+def find_cluster_id(reports: list[NodeReport]) -> str:
+    """Returns the id of the cluster on the nodes' disks, or "" if there is none.
 
     Raises:
         ClusterMismatch: The directories belong to several clusters.
-        StorageError: There is broker data but no metadata, or the metadata cannot be read.
+        StorageError: There is broker data but no metadata.
     """
     cluster_ids = {cluster_id for report in reports for cluster_id in report.cluster_ids}
     if len(cluster_ids) > 1:
@@ -244,52 +257,47 @@ def find_existing_cluster(reports: list[NodeReport], python_path: str) -> tuple[
         )
         raise ClusterMismatch(f"The data directories belong to several clusters ({places}). Use another directory.")
     cluster_id = next(iter(cluster_ids), "")
-    nodes: dict[int, NodeReport] = {}
-    for report in reports:
-        for coordinator_id, directory_id in report.coordinators.items():
-            # Nodes that share a file system report the same directory.
-            first = nodes.setdefault(coordinator_id, report)
-            if first.coordinators[coordinator_id] != directory_id or first.data_dir != report.data_dir:
-                return cluster_id, _resolve_duplicate_coordinators(reports, python_path)
-    if cluster_id and not nodes:
+    if cluster_id and not any(report.coordinators for report in reports):
         places = ", ".join(f"{report.address} {report.data_dir}" for report in reports if report.brokers)
         raise StorageError(
             f"Found broker data of cluster {cluster_id} in {places}, but none of the {len(reports)} nodes has its "
             "metadata (coordinator-*/). Start the nodes that have the metadata, or use another data directory."
         )
-    return cluster_id, nodes
+    return cluster_id
 
 
-def _resolve_duplicate_coordinators(reports: list[NodeReport], python_path: str) -> dict[int, NodeReport]:
+def find_metadata(reports: list[NodeReport], python_path: str) -> list[tuple[MetadataReplica, NodeReport]]:
+    """Returns the current replicas of the metadata log with their nodes. The most advanced one comes first.
+
+    Raises:
+        StorageError: A node failed to read its replica.
+    """
     # The import is deferred because every actor imports this module, and only coordinators need the Raft log.
-    from rayqueue.actors.coordinator_directory import choose_replicas, inspect_replica
+    from rayqueue.actors.coordinator_directory import current_replicas, inspect_replica
 
+    holders: dict[tuple[int, str], list[NodeReport]] = {}
+    for report in reports:
+        for directory in report.coordinators.items():
+            holders.setdefault(directory, []).append(report)
+    nodes: list[NodeReport] = []
+    for _, choices in sorted(holders.items()):  # Nodes that share a file system report the same directory.
+        nodes.append(least_loaded(eligible_nodes(choices, {}), nodes))
     tasks = [
-        (run_on_node(report.node_id, python_path, inspect_replica, report.data_dir, coordinator_id), report)
-        for report in reports
-        for coordinator_id in sorted(report.coordinators)
+        run_on_node(node.node_id, python_path, inspect_replica, node.data_dir, coordinator_id)
+        for (coordinator_id, _), node in zip(sorted(holders), nodes, strict=True)
     ]
-    replicas = []
-    for task, report in tasks:
+    found = {}
+    for task, node in zip(tasks, nodes, strict=True):
         try:
-            replicas.append((ray.get(task, timeout=PROBE_TIMEOUT_S), report))
+            found[ray.get(task, timeout=PROBE_TIMEOUT_S)] = node
         except ray.exceptions.RayError as error:
-            place = f"{report.data_dir} on node {report.address} ({report.node_id[:8]})"
-            raise StorageError(f"Cannot read the metadata in {place}: {first_line(error)}") from error
-    chosen = choose_replicas(replica for replica, _ in replicas)
-    nodes = {}
-    for replica, report in replicas:
-        coordinator_id = replica.voter.coordinator_id
-        if chosen[coordinator_id] is replica:
-            nodes[coordinator_id] = report
-        else:
-            log.warning(
-                "Ignored coordinator-%d in %s on node %s, which is no longer a member of the cluster",
-                coordinator_id,
-                report.data_dir,
-                report.address,
-            )
-    return nodes
+            problem = f"Cannot read the metadata in {node.data_dir} on node {node}: {first_line(error)}"
+            raise StorageError(problem) from error
+    current = current_replicas(found)
+    for replica in found.keys() - set(current):
+        path = f"{found[replica].data_dir}/coordinator-{replica.voter.coordinator_id}"
+        log.warning("Ignored %s on node %s, which has left the quorum. You can delete it.", path, found[replica])
+    return [(replica, found[replica]) for replica in current]
 
 
 # Waiting for processes
@@ -309,9 +317,9 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
         return wait_for_ray_workers(pids, timeout_s)
 
     tasks = []
-    for node_id in alive_nodes():
-        if pids := [pid for node, pid in processes if node == node_id]:
-            tasks.append(run_on_node(node_id, "", wait_on_node, package_path(), pids, timeout_s))
+    for node in list_nodes():
+        if not node.is_draining and (pids := [pid for node_id, pid in processes if node_id == node.node_id]):
+            tasks.append(run_on_node(node.node_id, "", wait_on_node, package_path(), pids, timeout_s))
     remaining: list[int] = []
     for task in tasks:
         try:

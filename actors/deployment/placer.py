@@ -1,7 +1,7 @@
-"""Keeps the requested brokers and coordinators running on the nodes of the Ray cluster.
+"""Starts and stops the brokers and coordinators on the nodes of the Ray cluster.
 
-Every coordinator has a placer. The placer of the active coordinator compares the running actors with the plan from
-`coordination.placement` once per second, and starts the missing ones.
+Every coordinator has a placer. The placer of the active coordinator passes the state of the cluster and of Ray's nodes
+to `coordination.planner` once per second, and carries out the resulting plan.
 """
 
 from __future__ import annotations
@@ -10,49 +10,52 @@ import dataclasses
 import logging
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, TypeVar
 
+from rayqueue.actors.actor import boot_ms
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import nodes as probes
-from rayqueue.actors.deployment.nodes import NodeReport, check_version, node_options
-from rayqueue.actors.options import Address, BrokerOptions, CoordinatorOptions
-from rayqueue.coordination.placement import (
-    DEFAULT_POOL_SIZE_MAX,
-    BrokerCount,
-    CoordinatorView,
-    NodeView,
-    plan_brokers,
-    plan_coordinators,
-)
-from rayqueue.errors import ConfigError, RayQueueError
+from rayqueue.actors.deployment.nodes import NodeReport, node_options
+from rayqueue.actors.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
+from rayqueue.coordination.brokers import RetireCoordinators
+from rayqueue.coordination.drains import RemoveBroker
+from rayqueue.coordination.placement import DEFAULT_POOL_SIZE_MAX
+from rayqueue.coordination.planner import ClusterView, Plan, Planner, eligible_nodes
+from rayqueue.errors import ConfigError, NotController, RayQueueError
 from rayqueue.raft.messages import Voter
 from rayqueue.raft.raft import QuorumStatus
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 INTERVAL_S = 1.0
 # An unusable node is probed again after this time, because rayqueue may have been installed in the meantime.
 REPROBE_INTERVAL_S = 60.0
+# The time for which a round waits for the probes that it depends on.
+PROBE_WAIT_S = 5.0
 
 
-class _ControllerView(NamedTuple):
-    """What the active coordinator knows. `running_brokers` maps the brokers that have a session to their nodes."""
+class Actors(Protocol):
+    """The operations on Ray actors that the placer needs. `ray_actors` implements them."""
 
-    epoch: int
-    brokers: list[int]
-    running_brokers: dict[int, str]
-    coordinators: CoordinatorView
+    def start_broker(self, options: BrokerOptions) -> None: ...
+
+    def start_coordinator(self, options: CoordinatorOptions, nodes: list[NodeReport]) -> Any | None: ...
+
+    def stop_broker(self, cluster: str, broker_id: int) -> None: ...
+
+    def delete_coordinator(self, cluster: str, voter: Voter) -> None: ...
 
 
-class _ClusterView(NamedTuple):
-    """A copy of the coordinator's state, taken on its event loop. `controller` is None on a standby."""
+class _CoordinatorView(NamedTuple):
+    """A copy of the coordinator's state, taken on its event loop. `cluster` is None unless it is active."""
 
     cluster_id: str
     addresses: dict[int, Address]
     quorum: QuorumStatus
-    controller: _ControllerView | None
+    cluster: ClusterView | None
 
 
 class RayPlacer:
@@ -60,34 +63,27 @@ class RayPlacer:
 
     Args:
         coordinator: The coordinator of this process.
-        start_broker: Starts a broker unless it exists.
-        start_coordinator: Starts a coordinator unless it exists.
+        actors: Starts and stops the other actors.
         nodes: The nodes that have already been probed.
+
+    Attributes:
+        report: The result of the last round.
     """
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        start_broker: Callable[[BrokerOptions], None],
-        start_coordinator: Callable[[CoordinatorOptions, list[NodeReport]], Any],
-        nodes: Sequence[NodeReport] = (),
-    ) -> None:
+    def __init__(self, coordinator: Coordinator, actors: Actors, nodes: Sequence[NodeReport] = ()) -> None:
+        self.report = PlacementReport()
         self._coordinator = coordinator
         self._options = coordinator.options
-        self._start_broker = start_broker
-        self._start_coordinator = start_coordinator
-        self._requested = BrokerCount.of(self._options.brokers)
-        self._planned_for: BrokerCount | None = None
+        self._actors = actors
         self._epoch = -1
-        # These dictionaries are keyed by node id.
-        self._nodes = {node.node_id: node for node in nodes}
+        self._planner = self._new_planner()
+        self._stopped_brokers: set[int] = set()
+        # These dictionaries are keyed by node id. The reports include those of unusable nodes.
+        self._reports = {node.node_id: node for node in nodes}
         self._probes: dict[str, Any] = {}
-        self._problems: dict[str, str] = {}
-        self._next_reprobe_s = 0.0
-        # The planned node of each broker and of each coordinator.
-        self._broker_nodes: dict[int, str] = {}
-        self._coordinator_nodes: dict[int, str] = {}
-        self._wakeup = threading.Event()
+        self._knows_all_nodes = False
+        self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
+        self._round_lock = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="placer", daemon=True)
 
@@ -96,138 +92,188 @@ class RayPlacer:
 
     def stop(self) -> None:
         self._stopping.set()
-        self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(2 * INTERVAL_S)
 
-    def request_brokers(self, brokers: int | None) -> None:
-        self._requested = self._requested.merge(brokers)
-        self._wakeup.set()
+    # Requests from the operator. They raise `NotController` if they have had no effect and should be repeated.
 
-    def missing_brokers(self, running: set[int]) -> dict[int, str]:
-        if self._planned_for != self._requested:
-            return {-1: "has not been assigned to a node yet"}
-        nodes = self._nodes.copy()
-        return {
-            broker_id: f"on node {nodes[node_id].address if node_id in nodes else node_id} has not registered"
-            for broker_id, node_id in self._broker_nodes.items()
-            if broker_id not in running
-        }
+    def ensure_brokers(self, minimum: int | None) -> None:
+        """Starts brokers until there are `minimum`. See `Planner.ensure_brokers`."""
+        self._request(lambda planner: planner.ensure_brokers(minimum))
 
-    def missing_coordinators(self, voters: set[int]) -> dict[int, str]:
-        return {
-            coordinator_id: f"on node {node_id[:8]} is not a voter yet"
-            for coordinator_id, node_id in self._coordinator_nodes.items()
-            if coordinator_id not in voters
-        }
+    def add_broker(self, node: str | None) -> int:
+        """Starts another broker and returns its id. See `Planner.add_broker`."""
+        return self._request(lambda planner: planner.add_broker(node))
 
-    def problems(self) -> list[str]:
-        return sorted(self._problems.copy().values())
+    def remove_broker(self, request: RemoveBroker) -> None:
+        """Starts or cancels the removal of a broker. One that has failed to register is stopped immediately."""
+
+        def remove(planner: Planner) -> None:
+            if not request.cancel and planner.discard_broker(request.broker_id):
+                self._actors.stop_broker(self._options.name, request.broker_id)
+            else:
+                self._submit(request)
+
+        self._request(remove, needs_all_nodes=False)
+        with self._round_lock:
+            self._run_round()  # The caller expects `report` to include the removal.
+
+    def _request(self, action: Callable[[Planner], T], needs_all_nodes: bool = True) -> T:
+        with self._round_lock:
+            view = self._coordinator.call_on_loop(self._view)
+            if view is None or view.cluster is None or self._stopping.is_set():
+                raise NotController(f"Coordinator {self._options.coordinator_id} is not active.")
+            nodes = self._update_planner(view, view.cluster, PROBE_WAIT_S if needs_all_nodes else 0)
+            if needs_all_nodes and not (self._knows_all_nodes and self._probes.keys() <= self._reports.keys()):
+                raise NotController("The coordinator is still inspecting the nodes.")
+            result = action(self._planner)
+            self._execute(view, view.cluster, nodes)
+            return result
+
+    # The rounds
 
     def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                view = self._coordinator.call_on_loop(self._view)
-                if view is not None and view.controller is not None:
-                    self._reconcile(view, view.controller)
-                elif view is not None and view.quorum.leader is None:
-                    self._restart_voters(view)
+                with self._round_lock:
+                    self._run_round()
             except Exception as error:  # Ray can be unavailable for a while. The next round starts over.
                 log.warning("Failed to place the brokers: %s: %s", type(error).__name__, error)
-            self._wakeup.wait(INTERVAL_S)
-            self._wakeup.clear()
+            self._stopping.wait(INTERVAL_S)
 
-    def _view(self) -> _ClusterView | None:
-        coordinator = self._coordinator
-        if coordinator.node is None or not coordinator.cluster_id:
+    def _run_round(self) -> None:
+        view = self._coordinator.call_on_loop(self._view)
+        if view is not None and view.cluster is not None:
+            nodes = self._update_planner(view, view.cluster, 0 if self._knows_all_nodes else INTERVAL_S)
+            self._execute(view, view.cluster, nodes)
+        elif view is not None and view.quorum.leader is None:
+            self._restart_voters(view)
+
+    def _view(self) -> _CoordinatorView | None:
+        coordinator, node = self._coordinator, self._coordinator.node
+        if node is None or not coordinator.cluster_id:
             return None
-        quorum, controller = coordinator.node.raft.status(), coordinator.node.controller
-        controller_view = None
-        if controller is not None:
-            brokers = controller.state.brokers
-            running = {key: one.node_id for key, one in brokers.items() if controller.has_session(one.incarnation)}
-            coordinators = CoordinatorView.of(controller.state, quorum)
-            controller_view = _ControllerView(controller.epoch, list(brokers), running, coordinators)
-        return _ClusterView(coordinator.cluster_id, dict(coordinator.addresses), quorum, controller_view)
+        # The committed state is used, because stopping an actor cannot be undone if a change is lost.
+        quorum, state, cluster = node.raft.status(), node.image.state, None
+        own = state.coordinators.get(quorum.me.coordinator_id)
+        if node.controller is not None and own is not None and own.incarnation == coordinator.incarnation:
+            cluster = ClusterView.of(state, node.controller.state.sessions, quorum)
+        return _CoordinatorView(coordinator.cluster_id, dict(coordinator.addresses), quorum, cluster)
 
-    def _reconcile(self, view: _ClusterView, controller: _ControllerView) -> None:
-        if controller.epoch != self._epoch:
+    def _new_planner(self) -> Planner:
+        options = self._options
+        on_every_node = bool(options.node_selector) and options.brokers is None
+        return Planner(options.node_selector, on_every_node, options.config.broker_replacement_timeout_ms)
+
+    def _update_planner(self, view: _CoordinatorView, cluster: ClusterView, wait_s: float) -> list[NodeReport]:
+        if view.quorum.epoch != self._epoch:
             # Another coordinator may have created directories since the nodes were probed. With outdated reports, a
             # broker that is restarting would be started a second time on another node.
-            if self._epoch >= 0 or controller.brokers:
-                self._nodes, self._probes, self._broker_nodes, self._coordinator_nodes = {}, {}, {}, {}
-                self._next_reprobe_s = 0.0
-            self._epoch = controller.epoch
-        alive = self._refresh_nodes(view.cluster_id)
-        requested, running = self._requested, controller.running_brokers
-        nodes = [NodeView(node_id, frozenset(node.brokers)) for node_id, node in self._nodes.items()]
-        self._broker_nodes = plan_brokers(nodes, self._broker_nodes | running, running, controller.brokers, requested)
-        directories = {node_id: node.coordinators for node_id, node in self._nodes.items()}
-        self._coordinator_nodes = plan_coordinators(
-            controller.coordinators, directories, alive, self._coordinator_nodes, len(self._broker_nodes)
+            if self._epoch >= 0 or cluster.brokers:
+                self._reports, self._probes = {}, {}
+            self._epoch, self._planner, self._knows_all_nodes = view.quorum.epoch, self._new_planner(), False
+            self.report, self._stopped_brokers = PlacementReport(), set()
+        nodes = self._refresh_nodes(view.cluster_id, wait_s)
+        self._knows_all_nodes = self._knows_all_nodes or not self._probes
+        self._planner.update(cluster, nodes, boot_ms())
+        return nodes
+
+    def _execute(self, view: _CoordinatorView, cluster: ClusterView, nodes: list[NodeReport]) -> None:
+        name, plan = self._options.name, self._planner.plan(only_drains=not self._knows_all_nodes)
+        for request in plan.drains:
+            reason = request.drain.reason
+            if reason is not None and request.drain.broker_id not in cluster.drains:
+                log.warning(
+                    "Took broker %d out of service, because its node is %s", request.drain.broker_id, reason.value
+                )
+            self._submit(request)
+        for coordinator_id, node in sorted(plan.start_coordinators.items()):
+            self._start_coordinator(view, coordinator_id, self._reports[node.node_id])
+        for broker_id, node in sorted(plan.start_brokers.items()):
+            self._start_broker(view, broker_id, self._reports[node.node_id])
+        if plan.retire:
+            log.info("Retiring the coordinators %s", ", ".join(str(voter.coordinator_id) for voter in plan.retire))
+            self._submit(RetireCoordinators(plan.retire))
+        for voter in plan.stop_coordinators:
+            self._actors.delete_coordinator(name, voter)
+            self._submit(RetireCoordinators([voter], have_left=True))
+        for broker_id in plan.stop_brokers:
+            if broker_id not in self._stopped_brokers or broker_id in cluster.running:
+                self._actors.stop_broker(name, broker_id)
+        self._stopped_brokers = set(plan.stop_brokers)
+        if self._knows_all_nodes:
+            self._publish(cluster, nodes, plan)
+
+    def _submit(self, request: Any) -> None:
+        self._coordinator.call_coroutine(lambda: self._coordinator.submit(request))
+
+    def _publish(self, cluster: ClusterView, nodes: list[NodeReport], plan: Plan) -> None:
+        # A node that the cluster has no use for does not need rayqueue, so its error is not a problem.
+        wanted = eligible_nodes(nodes, self._options.node_selector) if plan.lacks_brokers else []
+        problems = sorted(str(node.error) for node in nodes if node.error and (node.brokers or node in wanted))
+        for problem in set(problems) - set(self.report.problems):
+            log.error("%s", problem)
+        brokers = {number: node for number, node in self._planner.brokers.items() if number not in plan.stop_brokers}
+        self.report = PlacementReport(
+            is_complete=True,
+            nodes=len(nodes),
+            brokers={number: str(node) for number, node in brokers.items() if node.is_usable},
+            coordinators={number: str(node) for number, node in self._planner.coordinators.items()},
+            removing=cluster.removed - self._stopped_brokers,
+            problems=problems,
         )
-        if not self._probes:
-            self._planned_for = requested
 
-        for coordinator_id, node_id in sorted(self._coordinator_nodes.items()):
-            if coordinator_id not in controller.coordinators.running:
-                self._place_coordinator(view, coordinator_id, self._nodes[node_id])
-        brokers_on_node = Counter(self._broker_nodes.values())
-        for broker_id, node_id in sorted(self._broker_nodes.items()):
-            if broker_id not in running:
-                self._place_broker(view, broker_id, self._nodes[node_id], brokers_on_node[node_id])
-
-    def _restart_voters(self, view: _ClusterView) -> None:
+    def _restart_voters(self, view: _CoordinatorView) -> None:
         """Starts the voters whose nodes have come back. Every coordinator does this while there is no leader."""
-        self._refresh_nodes(view.cluster_id)
         others = set(view.quorum.membership.voters) - {view.quorum.me}
-        for node in self._nodes.values():
+        for node in self._refresh_nodes(view.cluster_id, 0):
             for coordinator_id, directory_id in node.coordinators.items():
-                if Voter(coordinator_id, directory_id) in others:
-                    self._place_coordinator(view, coordinator_id, node)
+                if node.is_usable and Voter(coordinator_id, directory_id) in others:
+                    self._start_coordinator(view, coordinator_id, node)
 
-    def _refresh_nodes(self, cluster_id: str) -> dict[str, str]:
-        """Forgets lost nodes and probes new ones. Returns the addresses of the live nodes."""
-        alive = probes.alive_nodes()
-        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node_id in alive}
-        self._probes = {node_id: task for node_id, task in self._probes.items() if node_id in alive}
-        self._problems = {node_id: problem for node_id, problem in self._problems.items() if node_id in alive}
-        skipped = {*self._nodes, *self._probes}
-        if time.monotonic() < self._next_reprobe_s:
-            skipped.update(self._problems)
-        else:
+    # Nodes
+
+    def _refresh_nodes(self, cluster_id: str, wait_s: float) -> list[NodeReport]:
+        """Forgets lost nodes, probes new ones, and returns all live nodes. Ray runs no task on a draining node."""
+        alive = probes.list_nodes()
+        staying = {node.node_id: node for node in alive if not node.is_draining}
+        self._reports = {node_id: report for node_id, report in self._reports.items() if node_id in staying}
+        self._probes = {node_id: task for node_id, task in self._probes.items() if node_id in staying}
+        is_due = time.monotonic() >= self._next_reprobe_s
+        if is_due:
             self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
+        # Ray counts a node as busy while it runs a probe, so a node that the cluster does not need is probed once.
+        wanted = {node.node_id for node in eligible_nodes(alive, self._options.node_selector)}
         data_dir = self._options.requested_data_dir
-        for node_id in alive.keys() - skipped:
-            self._probes[node_id] = probes.start_probe(node_id, data_dir, self._options.python_path)
-        # The first plan must see all existing directories. Later, one hung node must not delay the others.
-        for node_id in probes.finished(self._probes, 0 if self._nodes else probes.PROBE_TIMEOUT_S):
-            try:
-                node = probes.probe_result(self._probes.pop(node_id), node_id, alive[node_id], data_dir)
-                self._check_node(node, cluster_id, alive.get(self._options.node_id))
-            except RayQueueError as error:
-                if self._problems.get(node_id) != str(error):
-                    log.error("%s", error)
-                self._problems[node_id] = str(error)
-                if error.retriable:
-                    self._next_reprobe_s = 0.0
-            else:
-                self._nodes[node_id] = node
-                self._problems.pop(node_id, None)
-        return alive
+        for node_id in staying.keys() - self._probes.keys():
+            report = self._reports.get(node_id)
+            if report is None or (
+                report.error and (report.error.retriable or (is_due and (report.brokers or node_id in wanted)))
+            ):
+                self._probes[node_id] = probes.start_probe(node_id, data_dir, self._options.python_path)
+        own_address = next((node.address for node in alive if node.node_id == self._options.node_id), None)
+        for node_id in probes.finished(self._probes, wait_s):
+            self._reports[node_id] = probes.probe_result(self._probes.pop(node_id), staying[node_id], data_dir)
+        return [self._check_node(node, cluster_id, own_address) for node in alive]
 
-    def _check_node(self, node: NodeReport, cluster_id: str, own_address: str | None) -> None:
-        """Raises `ConfigError` if the node cannot run a broker of this cluster."""
-        check_version(node)
-        if others := ", ".join(sorted(set(node.brokers.values()) - {cluster_id})):
-            raise ConfigError(f"{node.data_dir} on node {node.address} belongs to cluster {others}, not {cluster_id}.")
-        if self._options.loopback and own_address not in (None, node.address):
-            raise ConfigError(
-                f"Node {node.address} cannot join, because the cluster was started on one machine and listens only "
-                "on the loopback interface. Shut the cluster down and start it again, or set listen.host."
+    def _check_node(self, node: NodeReport, cluster_id: str, own_address: str | None) -> NodeReport:
+        """Returns the node's report, with an error if the node cannot run the actors of this particular cluster."""
+        report = self._reports.get(node.node_id, node)
+        error: RayQueueError | None = None
+        if others := ", ".join(sorted(report.cluster_ids - {cluster_id})):
+            error = ConfigError(f"{report.data_dir} on node {node} belongs to cluster {others}, not {cluster_id}.")
+        elif self._options.loopback and own_address not in (None, node.address):
+            error = ConfigError(
+                f"Node {node} cannot run a broker, because the cluster listens only on the loopback interface. Shut "
+                "the cluster down and start it again, or set listen.host."
             )
+        if error is not None and report.is_usable:
+            report = self._reports[node.node_id] = dataclasses.replace(report, is_usable=False, error=error)
+        return report
 
-    def _place_coordinator(self, view: _ClusterView, coordinator_id: int, node: NodeReport) -> None:
+    # Actors
+
+    def _start_coordinator(self, view: _CoordinatorView, coordinator_id: int, node: NodeReport) -> None:
         own = self._options
         options = dataclasses.replace(
             own,
@@ -237,10 +283,11 @@ class RayPlacer:
             **node_options(node, own.config, own.loopback),
         )
         if not self._stopping.is_set():
-            self._start_coordinator(options, [])
+            self._actors.start_coordinator(options, [])
 
-    def _place_broker(self, view: _ClusterView, broker_id: int, node: NodeReport, brokers_on_node: int) -> None:
+    def _start_broker(self, view: _CoordinatorView, broker_id: int, node: NodeReport) -> None:
         own, config = self._options, self._options.config
+        brokers_on_node = sum(other.node_id == node.node_id for other in self._planner.brokers.values())
         options = BrokerOptions(
             name=own.name,
             cluster_id=view.cluster_id,
@@ -250,10 +297,11 @@ class RayPlacer:
             log_level=own.log_level,
             python_path=own.python_path,
             broker_id=broker_id,
+            zone=node.zone,
             coordinators=tuple(address for _, address in sorted(view.addresses.items())),
             pool_size=config.num_replica_actors or max(1, min(DEFAULT_POOL_SIZE_MAX, node.cpus // brokers_on_node)),
             standbys=config.num_standby_replica_actors,
             **node_options(node, config, own.loopback),
         )
         if not self._stopping.is_set():
-            self._start_broker(options)
+            self._actors.start_broker(options)

@@ -34,7 +34,9 @@ from rayqueue.actors.options import (
     replica_name,
 )
 from rayqueue.actors.process import set_up_process
+from rayqueue.coordination.drains import RemoveBroker
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
+from rayqueue.raft.messages import Voter
 
 log = logging.getLogger(__name__)
 
@@ -42,8 +44,9 @@ NAMESPACE = "rayqueue"
 CALL_TIMEOUT_S = 10.0
 REPORT_TIMEOUT_S = 3.0
 JOIN_TIMEOUT_S = 1.0
+STOP_TIMEOUT_S = 15.0
 # `report` must be answered while a slow call such as `stop` is in progress.
-MAX_CONCURRENCY = 4
+MAX_CONCURRENCY = 8
 
 # Ray runs workers at nice 15 by default, and an unprivileged process cannot undo that. A server would wait behind every
 # task and miss its heartbeats. The variable is only set where it is needed, because it delays the start of a process.
@@ -72,11 +75,14 @@ class _RayActor:
 class Coordinator(_RayActor):
     def __init__(self, options: CoordinatorOptions, nodes: list[NodeReport]) -> None:
         from rayqueue.actors import coordinator
+        from rayqueue.actors.deployment import ray_actors
         from rayqueue.actors.deployment.placer import RayPlacer
 
         set_up_process(options.log_file, options.log_level)
-        placer = partial(RayPlacer, start_broker=start_broker, start_coordinator=start_coordinator, nodes=nodes)
-        self._server = coordinator.Coordinator(options, placer)
+        self._server = coordinator.Coordinator(options, partial(RayPlacer, actors=ray_actors, nodes=nodes))
+
+    def start_options(self) -> CoordinatorOptions:
+        return dataclasses.replace(self._server.options, member_token="")
 
     def format(self) -> None:
         self._server.format()
@@ -94,8 +100,17 @@ class Coordinator(_RayActor):
         except (BrokerNotAvailable, RequestTimeout) as error:
             return str(error)
 
-    def request_brokers(self, brokers: int | None) -> None:
-        self._server.placer.request_brokers(brokers)
+    def ensure_brokers(self, minimum: int | None) -> None:
+        self._server.placer.ensure_brokers(minimum)
+
+    def add_broker(self, node: str | None) -> int:
+        return self._server.placer.add_broker(node)
+
+    def remove_broker(self, request: RemoveBroker) -> None:
+        self._server.placer.remove_broker(request)
+
+    def delete(self, voter: Voter) -> bool:
+        return self._server.delete(voter)
 
     def stop_placing(self) -> None:
         self._server.placer.stop()
@@ -229,7 +244,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
     """
-    return _result(getattr(handle, method).remote(*args), method, timeout_s)
+    return result(getattr(handle, method).remote(*args), method, timeout_s)
 
 
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
@@ -242,7 +257,7 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
     results = {}
     for name, reference in references.items():
         try:
-            results[name] = _result(reference, method, max(0.01, deadline - time.monotonic()))
+            results[name] = result(reference, method, max(0.01, deadline - time.monotonic()))
         except RayQueueError as error:
             log.log(level, "Failed to call %s on %s: %s", method, name, first_line(error))
     return results
@@ -253,7 +268,8 @@ def reports(handles: dict[str, Any]) -> dict[str, ProcessReport]:
     return call_all(handles, "report", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
 
 
-def _result(reference: Any, method: str, timeout_s: float) -> Any:
+def result(reference: Any, method: str, timeout_s: float) -> Any:
+    """Waits for the result of an actor call or a task. Raises the same errors as `call`."""
     try:
         return ray.get(reference, timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
@@ -280,16 +296,16 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview
         if not done:
             break
         try:
-            result = _result(done[0], "overview", timeout_s)
+            response = result(done[0], "overview", timeout_s)
         except RayQueueError as error:
-            result = str(error)
-        if isinstance(result, ClusterOverview):
-            return result
-        reason = result
+            response = str(error)
+        if isinstance(response, ClusterOverview):
+            return response
+        reason = response
     raise BrokerNotAvailable(reason)
 
 
-# Starting and killing actors
+# Starting and stopping actors
 
 
 def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> Any | None:
@@ -349,6 +365,37 @@ def start_replica(options: BrokerOptions, number: int) -> None:
 def start_group_coordinator(options: BrokerOptions) -> None:
     """Starts the group coordinator of a broker, unless it exists."""
     _start(GroupCoordinator, group_coordinator_name(options.name, options.broker_id), options)
+
+
+def stop(handles: dict[str, Any]) -> None:
+    """Stops actors cleanly and concurrently. The caller kills them afterwards, whether or not they responded."""
+    call_all(handles, "stop", timeout_s=STOP_TIMEOUT_S, level=logging.WARNING)
+
+
+def stop_broker(cluster: str, broker_id: int) -> None:
+    """Stops and kills a broker, its replica actors and its group coordinator."""
+    broker = broker_name(cluster, broker_id)
+    handles = find_each(name for name in actor_names(cluster) if f"{name}/".startswith(f"{broker}/"))
+    # The broker stops first, because it would restart the others. The standbys are next, because they would take over.
+    without_slot = {actor for actor, report in reports(handles).items() if report.slot < 0}
+    order = sorted(handles, key=lambda actor: (actor != broker, actor not in without_slot))
+    try:
+        for actor in order:
+            stop({actor: handles[actor]})
+    finally:
+        # This also runs after Ctrl-C, because a stopped actor is not replaced while it keeps its name. The broker's
+        # name is released last, so that its successor does not find the old actors.
+        for actor in reversed(order):
+            kill(handles[actor])
+
+
+def delete_coordinator(cluster: str, voter: Voter) -> None:
+    """Kills a coordinator that has left the quorum. If it still responds, it first deletes its directory."""
+    name = coordinator_name(cluster, voter.coordinator_id)
+    handles = find_each([name])
+    # The result is false if a new coordinator has taken over the name.
+    if handles and call_all(handles, "delete", voter, timeout_s=STOP_TIMEOUT_S, level=logging.WARNING).get(name, True):
+        kill(handles[name])
 
 
 def kill(handle: Any, restart: bool = False) -> None:

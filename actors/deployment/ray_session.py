@@ -18,13 +18,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import ray
+import ray._private.state
 import ray._private.worker
 from ray._private import services
 
 from rayqueue.actors.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, RayQueueError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rayqueue.cluster")
 
 # rayqueue keeps nothing in the object store.
 OBJECT_STORE_BYTES = 256 << 20
@@ -144,6 +145,19 @@ def stop_if_started() -> None:
             address_file.unlink()
     except OSError as error:
         log.debug("Failed to remove Ray's address file: %s", error)
+
+
+def is_private() -> bool:
+    """Returns whether rayqueue or a plain `ray.init()` started the connected Ray instance on this machine.
+
+    Other machines are not expected to join such an instance.
+    """
+    path = _head_file()
+    if path is None or len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}) > 1:
+        return False
+    # The name of Ray's session ends with the pid of the process that started it. That of `ray start` is not a driver.
+    starter = path.parent.resolve().name.rpartition("_")[2]
+    return path.exists() or any(str(job["DriverPid"]) == starter for job in ray._private.state.jobs())
 
 
 def _attach() -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rayqueue.actors.deployment import ray_actors
+from rayqueue.actors.deployment.jobs import on_cluster
 from rayqueue.actors.deployment.lifecycle import overview
-from rayqueue.actors.deployment.nodes import alive_nodes
+from rayqueue.actors.deployment.nodes import list_nodes
 from rayqueue.actors.deployment.ray_actors import ActorName
 from rayqueue.actors.options import (
     ClusterOverview,
@@ -19,11 +20,12 @@ from rayqueue.cluster_status import (
     PartitionStatus,
     ProcessStatus,
     TopicStatus,
+    drain_problems,
     partition_problems,
     process_problems,
 )
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.placement import UNRESPONSIVE_MS
+from rayqueue.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import TopicInfo
@@ -34,6 +36,7 @@ OVERVIEW_TIMEOUT_S = 5.0
 _ROLE_ORDER = ("coordinator", "broker", "replica", "standby", "groups")
 
 
+@on_cluster
 def collect_status(name: str) -> ClusterStatus:
     """Returns the status of a cluster. Without an active coordinator, it lists only the processes.
 
@@ -51,11 +54,11 @@ def collect_status(name: str) -> ClusterStatus:
         raise ClusterNotRunning(f"Cluster {name!r} has just been shut down.")
     by_actor = _describe_processes(actors | _expected_actors(cluster) if cluster else actors, cluster)
     processes = list(by_actor.values())
-    problems += process_problems(by_actor, alive_nodes())
+    problems += process_problems(by_actor, {node.node_id for node in list_nodes()})
     if cluster is None:
         return ClusterStatus(name, "", "", False, "", -1, -1, processes, [], problems)
 
-    problems += cluster.problems + cluster.quorum.unresponsive_voters(UNRESPONSIVE_MS)
+    problems += cluster.placement.problems + cluster.quorum.unresponsive_voters(UNRESPONSIVE_MS)
     running = {(process.broker_id, process.slot) for process in processes if process.state == "running"}
     serving = cluster.sessions & {
         actor.incarnation for actor in cluster.replica_actors if (actor.broker_id, actor.slot) in running
@@ -73,7 +76,7 @@ def collect_status(name: str) -> ClusterStatus:
         problems=problems,
         voters=sorted(voter.coordinator_id for voter in cluster.quorum.membership.voters),
     )
-    problems += partition_problems(status)
+    problems += drain_problems(status) + partition_problems(status)
     return status
 
 
@@ -97,6 +100,7 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
     pending = ray_actors.pending_actor_names()
     brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
     coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
+    drains = {one.broker_id: one.drain.value for one in cluster.metadata.brokers if one.drain} if cluster else {}
     served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}
     processes = {}
     for actor in sorted(actors):
@@ -108,7 +112,8 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
             record = (coordinators if name.role == "coordinator" else brokers).get(name.member_id)
             state, problem = ("starting", "") if actor in pending else ("gone", "the process is not responding")
             report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")
-        processes[actor] = _describe_process(name, report, is_standby)
+        standing = drains.get(name.member_id, "") if name.role == "broker" else report.quorum_role
+        processes[actor] = _describe_process(name, report, is_standby, standing)
 
     def order(actor: str) -> tuple[int, int, int, int]:
         process = processes[actor]
@@ -117,7 +122,7 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
     return {actor: processes[actor] for actor in sorted(processes, key=order)}
 
 
-def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool) -> ProcessStatus:
+def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, standing: str) -> ProcessStatus:
     is_coordinator = name.role == "coordinator"
     is_idle_standby = is_standby and report.state == "waiting"  # Waiting for a slot is its normal state.
     return ProcessStatus(
@@ -133,7 +138,7 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool) 
         log_file=report.log_file,
         started_ms=report.started_ms,
         coordinator_id=name.member_id if is_coordinator else -1,
-        standing=report.quorum_role,
+        standing=standing,
     )
 
 

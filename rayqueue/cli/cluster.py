@@ -14,14 +14,22 @@ from typing import TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, config_option, connection_options, json_option, name_option
+from rayqueue.cli.options import (
+    Connection,
+    config_option,
+    connection_options,
+    json_option,
+    name_option,
+    parse_setting,
+    unique,
+)
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.config.settings import to_text
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
 from rayqueue.net.addresses import format_address, format_addresses
 
 if TYPE_CHECKING:
-    from rayqueue.actors.options import CoordinatorOptions
+    from rayqueue.actors.options import ClusterOverview
     from rayqueue.admin import TopicDescription
     from rayqueue.cluster import Cluster
     from rayqueue.cluster_status import ClusterStatus, TopicStatus
@@ -36,13 +44,13 @@ def exit_on_signal(number: signal.Signals) -> None:
 
 
 @contextmanager
-def _show_progress() -> Iterator[None]:
+def show_progress() -> Iterator[None]:
     """Print the steps that the deployment code logs, unless RAYQUEUE_LOG already enables logging."""
     output.reserve_stdout()
     if os.environ.get("RAYQUEUE_LOG"):
         yield
         return
-    logger = logging.getLogger("rayqueue.actors.deployment")
+    logger = logging.getLogger("rayqueue.cluster")
     handler, level = logging.StreamHandler(sys.stderr), logger.level
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
@@ -59,7 +67,16 @@ def _show_progress() -> Iterator[None]:
     "--brokers",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Number of brokers, spread over the Ray nodes. Default: one on every node, including nodes that join later.",
+    help="Number of brokers, spread over the Ray nodes. Default: one on every stable node, which is a node that is "
+    "neither a spot instance nor a GPU node. Nodes that join later get none.",
+)
+@click.option(
+    "--node-selector",
+    multiple=True,
+    metavar="LABEL=VALUE",
+    callback=lambda context, parameter, values: unique(map(parse_setting, values)),
+    help="Run the brokers on the Ray nodes with this label. Without --brokers, every matching node gets one, including "
+    "nodes that join later. The value can also be '!value' or 'in(a,b)'. Can be repeated.",
 )
 @click.option(
     "--data-dir",
@@ -72,7 +89,13 @@ def _show_progress() -> Iterator[None]:
 @click.option("--block", is_flag=True, help="Stay in the foreground, and shut the cluster down on Ctrl-C or SIGTERM.")
 @json_option
 def start(
-    cluster: str, brokers: int | None, data_dir: str | None, config: dict[str, str], block: bool, as_json: bool
+    cluster: str,
+    brokers: int | None,
+    node_selector: dict[str, str],
+    data_dir: str | None,
+    config: dict[str, str],
+    block: bool,
+    as_json: bool,
 ) -> None:
     """Start a cluster and print its address.
 
@@ -85,14 +108,15 @@ def start(
     \b
         rayqueue start
         rayqueue start --brokers 3 --data-dir ./data
+        rayqueue start --node-selector rayqueue=broker
         rayqueue start -c retention.ms=1d -c auto.create.topics.enable=true
     """
     output.info(f"Starting cluster {cluster}...")
-    with _show_progress():
+    with show_progress():
         from rayqueue import cluster as api
 
         # Also with --block, Ray must run as its own process. Otherwise `ray.init()` in other programs does not find it.
-        running = api.start(name=cluster, brokers=brokers, data_dir=data_dir, config=config or None, stay=True)
+        running = api.start(cluster, brokers, data_dir, config or None, node_selector=node_selector or None, stay=True)
     if not block:
         _print_started(running, as_json)
         return
@@ -249,7 +273,7 @@ def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: boo
         rayqueue restart
         rayqueue restart --broker 2
     """
-    with _show_progress():
+    with show_progress():
         from rayqueue import cluster as api
 
         restarted = api.restart(cluster, list(brokers) or None, timeout)
@@ -287,17 +311,18 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
     from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 
     ray_actors.check_cluster_name(name)
-    options = None
+    overview = None
     if ray_session.try_attach():
         try:
-            options = lifecycle.overview(name, OVERVIEW_TIMEOUT_S).options
+            overview = lifecycle.overview(name, OVERVIEW_TIMEOUT_S)
         except ClusterNotRunning:
             pass  # `shutdown` below still stops any remaining processes.
         except (BrokerNotAvailable, RequestTimeout) as error:
             output.info(f"Warning: failed to read the cluster's settings: {error}")
     stopped = api.shutdown(name)
 
-    command = None if options is None else _start_command(options)
+    options = None if overview is None else overview.options
+    command = None if overview is None else _start_command(overview)
     if not stopped:
         message = f"Cluster {name} is not running."
     elif options is None:
@@ -310,16 +335,18 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
     return {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}, message
 
 
-def _start_command(options: CoordinatorOptions) -> str:
+def _start_command(overview: ClusterOverview) -> str:
     """Return the command that starts a cluster with the same data directory and settings, except for its token."""
-    words = ["rayqueue", "start"]
+    options, words = overview.options, ["rayqueue", "start"]
     if options.name != "default":
         words += ["--name", options.name]
     data_dir = options.requested_data_dir or options.data_dir
     if not data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ):
         words += ["--data-dir", data_dir]
-    if options.brokers is not None and options.brokers > 0:
-        words += ["--brokers", str(options.brokers)]
+    if options.brokers is not None:  # Brokers may have been added or removed since the start.
+        words += ["--brokers", str(max(1, sum(broker.drain is None for broker in overview.metadata.brokers)))]
+    for label, condition in options.node_selector.items():
+        words += ["--node-selector", f"{label}={condition}"]
     # Settings are not stored in the data directory. A restart without a longer retention.ms would delete records.
     config = options.config
     for name in config.differing(BrokerConfig.parse()):

@@ -17,6 +17,7 @@ from rayqueue.cli.interrupts import deferred_interrupts
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import Connection, connection_options, parsed_by
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.progress import progress_bar
 from rayqueue.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ def consume(
         if available == 0 and not exit_at_end and count != 0 and sys.stderr.isatty():
             output.info("Waiting for records. Press Ctrl-C to exit.")
         limits = [limit for limit in (count, available if exit_at_end else None) if limit is not None]
-        with output.progress_bar("Consuming", min(limits, default=None), enabled=output_file is not None) as advance:
+        with progress_bar("Consuming", min(limits, default=None), enabled=output_file is not None) as advance:
             written = _copy(consumer, _read(consumer, count, exit_at_end), writer, advance, commit_on_close)
         if group is not None and written:
             consumer.commit()  # Unlike the commit on close, this one reports a failure.

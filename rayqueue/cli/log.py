@@ -19,6 +19,7 @@ from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
 from rayqueue.cli.options import confirm, json_option, parsed_by
 from rayqueue.errors import StorageError
+from rayqueue.progress import progress_bar
 
 if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
     from rayqueue.cli.formatting import Formatter, Record
@@ -183,7 +184,7 @@ def verify(path: Path, as_json: bool) -> None:
     reports: list[SegmentReport] = []
     logs = _find_logs(path)
     total_bytes = sum(_file_size(segment) for log in logs for segment in _segments(log))
-    with output.progress_bar("Verifying bytes", total_bytes) as advance:
+    with progress_bar("Verifying bytes", total_bytes) as advance:
         for report in _read_logs(logs, verify_log):
             reports.append(report)
             advance(report.size)

@@ -15,6 +15,7 @@ import click
 
 import rayqueue
 from rayqueue.cli import output
+from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
 from rayqueue.cli.demo import demo
 from rayqueue.cli.doctor import doctor
@@ -26,7 +27,7 @@ from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError
 
 # Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.
-_COMMAND_EQUIVALENTS = {"stop": "shutdown", "topics": "topic list", "groups": "group list"}
+_COMMAND_EQUIVALENTS = {"stop": "shutdown", "topics": "topic list", "groups": "group list", "brokers": "broker list"}
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
     "--max-messages": "Use '-n COUNT'.",
@@ -157,7 +158,9 @@ def cli() -> None:
         logging.basicConfig(stream=sys.stderr, level=level, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
 
-for _command in (demo, start, status, restart, shutdown, doctor, topic_commands, group_commands, log_commands, perf):
+for _command in (demo, start, status, restart, shutdown, doctor, perf):
+    cli.add_command(_command)
+for _command in (broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
     cli.add_command(_command)
 
 

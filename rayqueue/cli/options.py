@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from rayqueue.cli import output
+from rayqueue.config.settings import parse_size
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.addresses import format_address, parse_addresses
 
@@ -99,6 +100,27 @@ name_option = click.option(
 )
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    try:
+        rate = int(text) if text.isdecimal() else parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(f"Expected {error}, got {text!r}.") from None
+    if rate == 0:
+        raise click.BadParameter("The rate must be at least 1 byte per second.")
+    return rate
+
+
+throttle_option = click.option(
+    "--throttle",
+    metavar="BYTES",
+    callback=_parse_rate,
+    help="Maximum rate at which each leader process copies data to new replicas, in bytes per second. Sizes such as "
+    "50MiB are accepted. Default: no limit.",
+)
 
 
 def connection_options(command: F) -> F:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Container, Iterable, Sequence
 from typing import IO, Any
 
 import click
@@ -100,27 +99,6 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Containe
     for line in lines:
         cells = zip(columns, line, widths, strict=True)
         write("  ".join(text.rjust(n) if name in right else text.ljust(n) for name, text, n in cells).rstrip())
-
-
-@contextmanager
-def progress_bar(description: str, total: int | None, enabled: bool = True) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar if standard error is a terminal, and yield a function that advances it.
-
-    Args:
-        description: The label of the bar.
-        total: The number of steps, or `None` if it is unknown.
-        enabled: Pass `False` to hide the bar, for example when results go to the same terminal.
-    """
-    if not enabled or not sys.stderr.isatty():
-        yield lambda steps: None
-        return
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
-        task = progress.add_task(description, total=total)
-        yield lambda steps: progress.advance(task, steps)
 
 
 def size_text(size: float | None) -> str:

@@ -18,6 +18,7 @@ import msgspec
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, connection_options, parsed_by, unescape
 from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
+from rayqueue.progress import progress_bar
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -170,7 +171,7 @@ def produce(
     else:
         futures = _send_lines(producer, topic, stdin, key, key_separator, headers, partition)
 
-    with output.progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
+    with progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
         deliveries = DeliveryTracker(advance)
         try:
             deliveries.track(futures)

@@ -18,10 +18,11 @@ from rayqueue.cli.options import (
     connection_options,
     json_option,
     parse_setting,
+    throttle_option,
     unique,
 )
 from rayqueue.cli.produce import produce
-from rayqueue.config.settings import INT64_MAX, parse_size
+from rayqueue.config.settings import INT64_MAX
 from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -337,18 +338,6 @@ def _parse_assignment(text: str) -> tuple[int, list[int]]:
         raise click.UsageError(f"Expected a number and a list of broker IDs such as 0=1,2,3, got {text!r}.") from None
 
 
-def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
-    if text is None:
-        return None
-    try:
-        rate = int(text) if text.isdecimal() else parse_size(text)
-    except ValueError as error:
-        raise click.BadParameter(f"Expected {error}, got {text!r}.") from None
-    if rate == 0:
-        raise click.BadParameter("The rate must be at least 1 byte per second.")
-    return rate
-
-
 @topic_commands.command()
 @click.argument("name", required=False)
 @click.argument("assignments", nargs=-1, metavar="[PARTITION=BROKER,...]...")
@@ -359,13 +348,7 @@ def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | 
     "all topics unless you name one.",
 )
 @click.option("--cancel", is_flag=True, help="Cancel the topic's reassignments that are in progress.")
-@click.option(
-    "--throttle",
-    metavar="BYTES",
-    callback=_parse_rate,
-    help="Maximum rate at which each leader process copies data to new replicas, in bytes per second. Sizes such as "
-    "50MiB are accepted. Default: no limit.",
-)
+@throttle_option
 @click.option("--wait", is_flag=True, help="Wait until the reassignment is complete.")
 @json_option
 @connection_options

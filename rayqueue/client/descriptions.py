@@ -225,6 +225,8 @@ class BrokerDescription:
         alive: Whether the broker is online.
         leads: The number of partitions that the broker leads.
         replicas: The number of replicas on the broker.
+        zone: The availability zone of the node, or `""`.
+        state: `"online"` or `"offline"`, or else `"removing"`, `"draining"` or `"lost"` if it is out of service.
     """
 
     broker_id: int
@@ -234,6 +236,8 @@ class BrokerDescription:
     alive: bool
     leads: int
     replicas: int
+    zone: str = ""
+    state: str = "online"
 
 
 @dataclass(frozen=True)
@@ -550,6 +554,8 @@ def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
             alive=broker.alive,
             leads=sum(info.leader == broker.broker_id for _, info in partitions),
             replicas=sum(broker.broker_id in info.replicas for _, info in partitions),
+            zone=broker.zone,
+            state=broker.drain.value if broker.drain else "online" if broker.alive else "offline",
         )
         for broker in sorted(metadata.brokers, key=lambda b: b.broker_id)
     ]

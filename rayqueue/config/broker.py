@@ -59,8 +59,8 @@ class BrokerConfig(Config, kind="broker"):
     listen_host: str | None = setting(
         None,
         optional(text),
-        "Address that the servers listen on. If it is not set, it is the loopback address on a single machine, and "
-        "the node's address otherwise.",
+        "Address that the servers listen on. If it is not set, it is the loopback address if rayqueue or "
+        "`ray.init()` started Ray on this machine, and the node's address otherwise.",
     )
     advertised_host: str | None = setting(
         None,
@@ -120,6 +120,13 @@ class BrokerConfig(Config, kind="broker"):
         milliseconds(1_000),
         "Time without a heartbeat after which a hung process is killed so that Ray restarts it, in milliseconds. It "
         "must be at least `broker.session.timeout.ms`.",
+    )
+    broker_replacement_timeout_ms: int = setting(
+        300_000,
+        milliseconds(-1),
+        "Time that a broker may be offline before its replicas and its coordinator's vote are recreated on other "
+        "nodes, in milliseconds. It should exceed the time that a reboot takes. With -1, an offline broker is never "
+        "replaced.",
     )
     socket_request_max_bytes: int = setting(
         100 * 1024 * 1024, byte_size(1024), "Maximum size of a produce request that a broker accepts, in bytes."

@@ -2,7 +2,9 @@
 
 * `metadata`: the records of the metadata log, and the state that results from replaying them.
 * `controller`: the state machine that turns requests and timeouts into records.
-* `partitions`, `topics`, `brokers`: the controller's rules and request handlers.
-* `placement`: which brokers get a new partition, and which nodes run brokers and coordinators.
+* `partitions`, `topics`, `brokers`, `drains`: the controller's rules and request handlers.
+* `placement`: which brokers store a partition.
+* `planner`: which nodes run brokers and coordinators.
 * `node`: one coordinator, which joins the controller to Raft.
+* `recovery`: the way back after a majority of the coordinators is lost.
 """

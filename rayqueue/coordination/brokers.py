@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rayqueue.coordination import partitions
+from rayqueue.coordination import drains, partitions
 from rayqueue.coordination.metadata import (
     BROKER,
     COORDINATOR,
@@ -31,8 +31,11 @@ from rayqueue.coordination.metadata import (
     ProducerIdsRecord,
     Record,
     ReplicaActorRecord,
+    RetireCoordinatorRecord,
+    UnregisterCoordinatorRecord,
 )
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced
+from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
     ControlledShutdownRequest,
@@ -44,6 +47,7 @@ from rayqueue.protocol.controller import (
     RegisterGroupActor,
     RegisterReplicaActor,
 )
+from rayqueue.raft.messages import Voter
 
 PRODUCER_ID_BLOCK = 1_000
 # The maximum number of replica actors that a broker can register, regardless of its settings.
@@ -183,6 +187,7 @@ def unfence(state: ClusterState, incarnation: str) -> Iterator[Record]:
     for broker_id in sorted(state.fenced_brokers):
         if state.brokers[broker_id].incarnation == incarnation:
             yield BrokerFencingRecord(broker_id, False)
+            yield from drains.on_broker_online(state, state.brokers[broker_id])
     if not state.fenced_actors and not state.leaderless:
         return
     for key in [key for key, actor in state.replica_actors.items() if actor.incarnation == incarnation]:
@@ -225,6 +230,21 @@ def register_coordinator(image: MetadataImage, request: RegisterCoordinator) -> 
     return _registered([] if image.state.coordinators.get(request.coordinator_id) == record else [record])
 
 
+@dataclass(frozen=True)
+class RetireCoordinators:
+    """Makes coordinators leave the quorum, or unregisters them if they `have_left`. The placer submits this request."""
+
+    voters: list[Voter]
+    have_left: bool = False
+
+
+def retire_coordinators(state: ClusterState, request: RetireCoordinators) -> ControllerResult:
+    """Handles `RetireCoordinators`. It ignores a coordinator that has registered with another directory since."""
+    record_type = UnregisterCoordinatorRecord if request.have_left else RetireCoordinatorRecord
+    registered = {one.voter for one in state.coordinators.values()}
+    return ControllerResult([record_type(one.coordinator_id) for one in request.voters if one in registered], Empty())
+
+
 def register_broker(image: MetadataImage, request: RegisterBroker) -> ControllerResult:
     """Registers and unfences a broker.
 
@@ -254,10 +274,11 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
         request.port,
         request.node_id,
         request.pool_size,
+        request.zone,
     )
-    if previous == record:
-        return _registered([BrokerFencingRecord(broker_id, False)] if broker_id in state.fenced_brokers else [])
-    records: list[Record] = [record]
+    if previous == record and broker_id not in state.fenced_brokers:
+        return _registered([])
+    records: list[Record] = [record, *drains.on_broker_online(state, record)]
     if previous is not None and previous.pool_size < record.pool_size:
         # Some replicas move to actors that have not registered. Such an actor has no session that could expire, so its
         # replicas leave the ISR now.

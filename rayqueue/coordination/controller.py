@@ -26,15 +26,17 @@ from typing import Any
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import brokers, partitions, topics
+from rayqueue.coordination import brokers, drains, partitions, topics
 from rayqueue.coordination.metadata import (
     ActorKey,
+    BrokerDrainRecord,
     ClusterRecord,
     ClusterState,
     ControlledShutdownRecord,
     ControllerResult,
     MetadataImage,
     PartitionRecord,
+    ReassignmentThrottleRecord,
     Record,
     ReplicaActorRecord,
     describe_cluster,
@@ -69,6 +71,8 @@ SHUTDOWN_EXPIRY_MS = 120_000
 # Each leader change makes clients refresh their metadata, so a large rebalance is split into steps.
 REBALANCE_STEP_LEADERS = 1_000
 REBALANCE_STEP_MS = 1_000
+# The time between attempts to move the leaders and replicas of drained brokers.
+DRAIN_STEP_MS = 1_000
 
 # --- Events ---
 
@@ -192,6 +196,9 @@ COMMANDS: dict[type, _Handler] = {
     messages.ReassignPartitionsRequest: _with_state(partitions.reassign_partitions),
     messages.ControlledShutdownRequest: _with_state(brokers.controlled_shutdown),
     messages.AllocateProducerIds: _with_state(brokers.allocate_producer_ids),
+    drains.DrainBroker: _with_state(drains.drain_broker),
+    drains.RemoveBroker: _with_state(drains.remove_broker),
+    brokers.RetireCoordinators: _with_state(brokers.retire_coordinators),
     messages.RegisterCoordinator: _with_image(brokers.register_coordinator),
     messages.RegisterBroker: _with_image(brokers.register_broker),
     messages.RegisterReplicaActor: _with_image(brokers.register_replica_actor),
@@ -420,9 +427,9 @@ class Controller:
 class BackgroundTasks:
     """The changes that the controller makes without a request.
 
-    It completes reassignments, runs automatic unclean elections, cancels abandoned controlled shutdowns, and moves
-    leaders back to their preferred replicas. All decisions are derived from the state. Only the timers are kept here,
-    and they restart after a controller failover.
+    It completes reassignments, empties drained brokers, runs automatic unclean elections, cancels abandoned controlled
+    shutdowns, and moves leaders back to their preferred replicas. All decisions are derived from the state. Only the
+    timers are kept here, and they restart after a controller failover.
     """
 
     def __init__(self, state: ClusterState, config: BrokerConfig, now_ms: int) -> None:
@@ -432,6 +439,8 @@ class BackgroundTasks:
         self._rebalance_ms = now_ms + self._rebalance_interval_ms if config.auto_leader_rebalance_enable else None
         self._unclean_deadlines: dict[tuple[bytes, int], int] = {}
         self._shutdown_deadlines: dict[tuple[int, str], int] = {}
+        self._drains: list[BrokerDrainRecord] = []  # The drained brokers that still have replicas.
+        self._drain_ms = now_ms
         self._polled_end = -1
 
     def next_deadline_ms(self) -> int | None:
@@ -439,6 +448,8 @@ class BackgroundTasks:
         deadlines = [*self._unclean_deadlines.values(), *self._shutdown_deadlines.values()]
         if self._rebalance_ms is not None:
             deadlines.append(self._rebalance_ms)
+        if self._drains:
+            deadlines.append(self._drain_ms)
         return min(deadlines, default=None)
 
     def poll(self, end: int, now_ms: int) -> Iterator[list[Record]]:
@@ -452,6 +463,13 @@ class BackgroundTasks:
             for key in sorted(state.reassigning):
                 if records := partitions.complete_reassignment(state, state.partition(*key)):
                     yield records
+            unfinished = [drain for drain in state.drains.values() if state.replica_counts[drain.broker_id]]
+            if unfinished != self._drains:
+                self._drains, self._drain_ms = unfinished, now_ms
+            # A forgotten throttle would slow down the moves that follow the loss of a node.
+            is_removing = any(drain.reason is messages.DrainReason.REMOVAL for drain in unfinished)
+            if state.reassignment_throttle and not state.reassigning and not is_removing:
+                yield [ReassignmentThrottleRecord(0)]
             self._unclean_deadlines = {
                 key: self._unclean_deadlines.get(key, now_ms + UNCLEAN_GRACE_MS) for key in self._unclean_candidates()
             }
@@ -459,6 +477,9 @@ class BackgroundTasks:
                 broker: self._shutdown_deadlines.get(broker, now_ms + SHUTDOWN_EXPIRY_MS)
                 for broker in state.shutting_down.items()
             }
+        if self._drains and now_ms >= self._drain_ms:
+            self._drain_ms = now_ms + DRAIN_STEP_MS
+            yield from ([move] for move in drains.move_partitions(state))
         for key in [key for key, deadline_ms in self._unclean_deadlines.items() if now_ms >= deadline_ms]:
             del self._unclean_deadlines[key]  # If no replica is connected, the next state change restarts the timer.
             if record := partitions.elect_unclean(state, state.partition(*key)):

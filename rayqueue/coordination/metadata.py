@@ -22,12 +22,14 @@ from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.protocol.controller import (
     BrokerInfo,
+    DrainReason,
     Endpoint,
     MetadataRequest,
     MetadataResponse,
     PartitionInfo,
     TopicInfo,
 )
+from rayqueue.raft.messages import Voter
 
 NO_LEADER = -1
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
@@ -66,6 +68,7 @@ class BrokerRecord(_Record, frozen=True, tag=2):
         incarnation: A random id that changes with every start of the process.
         node_id: The id of the Ray node.
         pool_size: The number of replica actors. Their slots are 0 to `pool_size - 1`.
+        zone: The availability zone of the node, or "".
     """
 
     broker_id: int
@@ -75,6 +78,7 @@ class BrokerRecord(_Record, frozen=True, tag=2):
     port: int
     node_id: str
     pool_size: int
+    zone: str = ""
 
 
 class BrokerFencingRecord(_Record, frozen=True, tag=3):
@@ -241,6 +245,11 @@ class CoordinatorRecord(_Record, frozen=True, tag=11):
     port: int
     node_id: str
 
+    @property
+    def voter(self) -> Voter:
+        """The identity of the coordinator's replica in the quorum."""
+        return Voter(self.coordinator_id, self.directory_id)
+
 
 class ControlledShutdownRecord(_Record, frozen=True, tag=12):
     """Puts a broker process into controlled shutdown, or cancels the shutdown if `incarnation` is "".
@@ -267,6 +276,36 @@ class GroupActorRecord(_Record, frozen=True, tag=14):
     port: int
 
 
+class BrokerDrainRecord(_Record, frozen=True, tag=15):
+    """Takes a broker out of service, or returns it to service if `reason` is None. See `coordination.drains`.
+
+    Attributes:
+        move_replicas: Whether its replicas can move already. They wait while a replacement broker is starting.
+    """
+
+    broker_id: int
+    reason: DrainReason | None
+    move_replicas: bool = True
+
+
+class ClusterSizeRecord(_Record, frozen=True, tag=16):
+    """Sets the number of brokers that should be in service."""
+
+    brokers: int
+
+
+class RetireCoordinatorRecord(_Record, frozen=True, tag=17):
+    """Makes a coordinator leave the quorum permanently, as soon as the other coordinators can do without it."""
+
+    coordinator_id: int
+
+
+class UnregisterCoordinatorRecord(_Record, frozen=True, tag=18):
+    """Deletes the registration of a coordinator that has left the quorum. Its id can then be reused."""
+
+    coordinator_id: int
+
+
 Record = (
     ClusterRecord
     | BrokerRecord
@@ -282,6 +321,10 @@ Record = (
     | ControlledShutdownRecord
     | ReassignmentThrottleRecord
     | GroupActorRecord
+    | BrokerDrainRecord
+    | ClusterSizeRecord
+    | RetireCoordinatorRecord
+    | UnregisterCoordinatorRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -385,6 +428,10 @@ class ClusterState:
         fenced_brokers: The ids of the brokers whose session has expired.
         fenced_actors: The replica actors whose session has expired.
         shutting_down: The incarnation of each broker that is in controlled shutdown.
+        drains: The brokers that are out of service.
+        size: The number of brokers that should be in service.
+        replica_counts: The number of replicas on each broker.
+        retiring: The ids of the coordinators that are leaving the quorum.
         group_actors: The group coordinators by broker id.
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
@@ -404,6 +451,10 @@ class ClusterState:
         self.fenced_brokers: set[int] = set()
         self.fenced_actors: set[ActorKey] = set()
         self.shutting_down: dict[int, str] = {}
+        self.drains: dict[int, BrokerDrainRecord] = {}
+        self.size = 0
+        self.replica_counts: Counter[int] = Counter()
+        self.retiring: set[int] = set()
         self.topics: dict[str, Topic] = {}
         self.topics_by_id: dict[bytes, Topic] = {}
         self.deleted: dict[bytes, None] = {}
@@ -430,6 +481,18 @@ class ClusterState:
                 self.cluster_id, self.created_ms = record.cluster_id, record.created_ms
             case CoordinatorRecord():
                 self.coordinators[record.coordinator_id] = record
+            case RetireCoordinatorRecord():
+                self.retiring.add(record.coordinator_id)
+            case UnregisterCoordinatorRecord():
+                self.coordinators.pop(record.coordinator_id, None)
+                self.retiring.discard(record.coordinator_id)
+            case BrokerDrainRecord():
+                if record.reason is None:
+                    self.drains.pop(record.broker_id, None)
+                else:
+                    self.drains[record.broker_id] = record
+            case ClusterSizeRecord():
+                self.size = record.brokers
             case BrokerRecord():
                 self._replay_broker(record)
             case BrokerFencingRecord():
@@ -490,6 +553,7 @@ class ClusterState:
             del self.topics[topic.name]
             self.partition_count -= len(topic.partitions)
             for partition in topic.partitions:
+                self.replica_counts.subtract(partition.replicas)
                 self.reassigning.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
         self.deleted[topic_id] = None
@@ -498,9 +562,10 @@ class ClusterState:
 
     def _replay_partition(self, record: PartitionRecord) -> None:
         topic = self._created_topic(record.topic_id)
-        old_factor = None
+        old_factor, old_replicas = None, []
         if record.partition < len(topic.partitions):
-            old_factor = topic.partitions[record.partition].replication_factor
+            previous = topic.partitions[record.partition]
+            old_factor, old_replicas = previous.replication_factor, previous.replicas
             topic.partitions[record.partition] = record
         elif record.partition == len(topic.partitions):
             topic.partitions.append(record)
@@ -510,6 +575,9 @@ class ClusterState:
                 f"The metadata log creates partition {record.partition} of topic {topic.name!r}, which has only "
                 f"{len(topic.partitions)} partitions."
             )
+        if old_replicas != record.replicas:
+            self.replica_counts.subtract(old_replicas)
+            self.replica_counts.update(record.replicas)
         if old_factor != record.replication_factor:
             counts = Counter(topic.factors)
             counts[record.replication_factor] += 1
@@ -534,7 +602,9 @@ class ClusterState:
         """Returns a minimal list of records whose replay gives this state."""
         records: list[Record] = [ClusterRecord(self.cluster_id, self.created_ms)] if self.cluster_id else []
         records += self.coordinators.values()
+        records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]
         records += self.brokers.values()
+        records += self.drains.values()
         records += [BrokerFencingRecord(broker_id, True) for broker_id in sorted(self.fenced_brokers)]
         records += [ControlledShutdownRecord(*broker) for broker in self.shutting_down.items()]
         records += self.replica_actors.values()
@@ -545,6 +615,8 @@ class ClusterState:
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema, topic.typed, topic.key_column))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
             records += topic.partitions
+        if self.size:
+            records.append(ClusterSizeRecord(self.size))
         if self.next_producer_id:
             records.append(ProducerIdsRecord(self.next_producer_id))
         if self.reassignment_throttle:
@@ -634,9 +706,26 @@ class ClusterState:
         """Returns whether a replica is online and its broker is not in controlled shutdown."""
         return self.is_online(partition, broker_id) and broker_id not in self.shutting_down
 
-    def unfenced_brokers(self) -> list[BrokerRecord]:
-        """Returns the unfenced brokers, sorted by id."""
-        return [self.brokers[broker_id] for broker_id in sorted(self.brokers.keys() - self.fenced_brokers)]
+    def should_lead(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Returns whether a replica is active and its broker is in service. Others lead only as a last resort."""
+        return self.is_active(partition, broker_id) and broker_id not in self.drains
+
+    def drain_reason(self, broker_id: int) -> DrainReason | None:
+        """Returns the reason why a broker is out of service, or `None` if it is in service."""
+        drain = self.drains.get(broker_id)
+        return drain.reason if drain else None
+
+    def brokers_in_service(self) -> set[int]:
+        """Returns the ids of the brokers that are not drained. Some of them may be fenced."""
+        return self.brokers.keys() - self.drains.keys()
+
+    def brokers_in_use(self) -> list[BrokerRecord]:
+        """Returns the brokers sorted by id, except the fenced or drained ones that have no replicas."""
+        return [
+            broker
+            for broker_id, broker in sorted(self.brokers.items())
+            if self.replica_counts[broker_id] or not (broker_id in self.fenced_brokers or broker_id in self.drains)
+        ]
 
     def group_brokers(self) -> set[int]:
         """Returns the brokers that need a group coordinator because they have a replica of the offsets topic."""
@@ -646,7 +735,9 @@ class ClusterState:
     def validate(self) -> None:
         """Asserts the invariants."""
         assert self.brokers.keys() >= self.fenced_brokers | self.shutting_down.keys() | self.group_actors.keys()
+        assert self.brokers.keys() >= self.drains.keys() and self.coordinators.keys() >= self.retiring
         assert self.replica_actors.keys() >= self.fenced_actors
+        assert self.replica_counts == Counter(replica for _, one in self.partitions() for replica in one.replicas)
         for (broker_id, slot), actor in self.replica_actors.items():
             assert (actor.broker_id, actor.slot) == (broker_id, slot)
             assert 0 <= slot < self.brokers[broker_id].pool_size
@@ -804,26 +895,23 @@ def describe_cluster(
         coordinator: The host and port of the active coordinator.
         coordinator_epoch: Its epoch.
     """
-    if request.topics is None:
-        topics, brokers = [state.topics[name] for name in sorted(state.topics)], brokers_in_use(state)
-    else:
-        # This request is frequent, so it avoids `brokers_in_use`, which may scan all partitions.
-        topics = [state.topics[name] for name in dict.fromkeys(request.topics) if name in state.topics]
-        brokers = [broker for _, broker in sorted(state.brokers.items())]
-    broker_infos = [
-        BrokerInfo(b.broker_id, b.host, b.port, b.node_id, b.incarnation, b.broker_id not in state.fenced_brokers)
-        for b in brokers
-    ]
-    topic_infos = [describe_topic(state, topic) for topic in topics]
-    return MetadataResponse(state.cluster_id, index, broker_infos, *coordinator, coordinator_epoch, topic_infos)
+    names = sorted(state.topics) if request.topics is None else dict.fromkeys(request.topics)
+    brokers = [_describe_broker(state, broker) for broker in state.brokers_in_use()]
+    topics = [describe_topic(state, state.topics[name]) for name in names if name in state.topics]
+    return MetadataResponse(state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics)
 
 
-def brokers_in_use(state: ClusterState) -> list[BrokerRecord]:
-    """Returns the brokers sorted by id, except fenced brokers without replicas, which have been replaced."""
-    unused = set(state.fenced_brokers)
-    if unused:
-        unused -= {broker_id for _, partition in state.partitions() for broker_id in partition.replicas}
-    return [broker for broker_id, broker in sorted(state.brokers.items()) if broker_id not in unused]
+def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
+    return BrokerInfo(
+        broker_id=broker.broker_id,
+        host=broker.host,
+        port=broker.port,
+        node_id=broker.node_id,
+        incarnation=broker.incarnation,
+        alive=broker.broker_id not in state.fenced_brokers,
+        zone=broker.zone,
+        drain=state.drain_reason(broker.broker_id),
+    )
 
 
 def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:

@@ -13,7 +13,7 @@ controller is discarded together with all uncommitted changes.
 from __future__ import annotations
 
 import logging
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ import msgspec
 from rayqueue.coordination import controller as ctl
 from rayqueue.coordination.controller import Call, Controller, LogMessage, Publish
 from rayqueue.coordination.metadata import ClusterState, MetadataImage, decode_record, encode_batch, split_batch
-from rayqueue.coordination.placement import UNRESPONSIVE_MS, VOTERS_MAX, voters_wanted
+from rayqueue.coordination.planner import UNRESPONSIVE_MS, VOTERS_MAX, voters_wanted
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotController, RayQueueError, UnsupportedVersion
 from rayqueue.protocol.controller import MetadataRequest
@@ -335,11 +335,11 @@ class CoordinatorNode:
 
 
 class VoterCandidate(NamedTuple):
-    """A registered coordinator: its current Raft identity, its node, and whether it is believed to be running."""
+    """A registered coordinator: its Raft identity, whether it is believed to be running, and whether it is retiring."""
 
     voter: Voter
-    node_id: str
     alive: bool
+    retiring: bool = False
 
 
 class VoterManager:
@@ -356,9 +356,7 @@ class VoterManager:
             return None
         self.next_check_ms = now_ms + VOTER_CHECK_INTERVAL_MS
         self._removed = {key: until_ms for key, until_ms in self._removed.items() if now_ms < until_ms}
-        registered = {
-            Voter(record.coordinator_id, record.directory_id): record for record in state.coordinators.values()
-        }
+        registered = {record.voter: record for record in state.coordinators.values()}
         idle_ms = {status.me: 0, **{peer.voter: peer.idle_ms for peer in status.peers}}
         candidates = []
         for voter, record in sorted(registered.items()):
@@ -366,7 +364,7 @@ class VoterManager:
                 alive = idle_ms[voter] < UNRESPONSIVE_MS
             else:
                 alive = (voter, record.incarnation) not in self._removed
-            candidates.append(VoterCandidate(voter, record.node_id, alive))
+            candidates.append(VoterCandidate(voter, alive, voter.coordinator_id in state.retiring))
         change = next_membership_change(status, candidates, VOTERS_MAX)
         if change is not None and change[0] is Action.REMOVE and change[1] in registered:
             self._removed[change[1], registered[change[1]].incarnation] = now_ms + READMIT_AFTER_MS
@@ -378,9 +376,9 @@ def next_membership_change(
 ) -> tuple[Action, Voter] | None:
     """Returns the next step towards the desired membership. No plan is kept, so a failed step is simply repeated.
 
-    Members whose directory is no longer registered are removed first. Then learners are added, preferably on nodes
-    without a voter, and promoted when they have caught up. Surplus members are removed last. A voter that is merely
-    down keeps its vote.
+    Members whose directory is no longer registered are removed first, and so are retiring voters that are down. Then
+    learners are added, and promoted when they have caught up. Other retiring voters and surplus members are removed
+    last, so that the quorum never tolerates fewer failures than necessary. A voter that is merely down keeps its vote.
 
     Args:
         status: The leader's view of the quorum.
@@ -389,29 +387,15 @@ def next_membership_change(
     """
     voters, learners = status.membership.voters, status.membership.learners
     registered = {candidate.voter: candidate for candidate in coordinators}
-    if unregistered := [member for member in (*learners, *voters) if member not in registered]:
-        return None if voters == (unregistered[0],) else (Action.REMOVE, unregistered[0])
-    wanted = voters_wanted(len(coordinators), voters_max)
-    voters_per_node = Counter(registered[voter].node_id for voter in voters)
-    spare = [candidate for candidate in coordinators if candidate.alive and candidate.voter not in voters]
-    colocated = [voter for voter in voters if voters_per_node[registered[voter].node_id] > 1]
-    # If voters share a node while another node has none, one voter is added there and a colocated one is then removed.
-    can_spread = bool(colocated) and len(voters) < voters_max and any(not voters_per_node[c.node_id] for c in spare)
-    missing = wanted - len(voters) + can_spread
-    if missing <= 0:
-        if learners:
-            return Action.REMOVE, learners[0]
-        if len(voters) <= wanted:
-            return None
-        return Action.REMOVE, min(
-            voters, key=lambda v: (v == status.me, v not in colocated, registered[v].alive, -v.coordinator_id)
-        )
-
-    def preference(candidate: VoterCandidate) -> tuple[int, bool, Voter]:
-        rank_on_node = sum(other.node_id == candidate.node_id and other.voter < candidate.voter for other in spare)
-        return rank_on_node, voters_per_node[candidate.node_id] > 0, candidate.voter
-
-    chosen = [candidate.voter for candidate in sorted(spare, key=preference)[:missing]]
+    retiring = [voter for voter in voters if voter in registered and registered[voter].retiring]
+    obsolete = [member for member in (*learners, *voters) if member not in registered]
+    obsolete += [voter for voter in retiring if not registered[voter].alive]
+    if obsolete:
+        return None if voters == (obsolete[0],) else (Action.REMOVE, obsolete[0])
+    staying = [candidate for candidate in coordinators if not candidate.retiring]
+    missing = voters_wanted(len(staying), voters_max) - (len(voters) - len(retiring))
+    spare = sorted(candidate.voter for candidate in staying if candidate.alive and candidate.voter not in voters)
+    chosen = spare[: max(0, missing)]
     for learner in learners:
         if learner not in chosen:
             return Action.REMOVE, learner
@@ -420,6 +404,11 @@ def next_membership_change(
             return Action.ADD_LEARNER, voter
     caught_up = [peer.voter for peer in status.peers if peer.voter in chosen and peer.caught_up]
     # Two voters tolerate no failure, so a single voter waits until two learners can be promoted in quick succession.
-    if len(caught_up) >= (2 if len(voters) == 1 else 1):
+    can_promote = missing > 0 and len(caught_up) >= min(missing, 2 if len(voters) == 1 else 1)
+    if can_promote and len(voters) < voters_max:
         return Action.PROMOTE, caught_up[0]
+    if retiring and (can_promote or missing <= 0):
+        return Action.REMOVE, min(retiring, key=lambda voter: voter == status.me)
+    if missing < 0:
+        return Action.REMOVE, min(voters, key=lambda v: (v == status.me, registered[v].alive, -v.coordinator_id))
     return None

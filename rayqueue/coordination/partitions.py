@@ -104,7 +104,7 @@ def clear_elrs(partitions: Iterable[PartitionRecord], min_insync_replicas: int) 
 def _rank_leaders(
     state: ClusterState, partition: PartitionRecord, replicas: Collection[int], after: int | None = None
 ) -> list[int]:
-    """Returns the connected `replicas` in assignment order, with those in controlled shutdown last.
+    """Returns the connected `replicas` in assignment order, with those that should not lead last.
 
     Being unfenced is not enough. After a controller failover or a restart of the cluster, dead processes stay unfenced
     for a while, and the first replica to return would hand its partitions to them.
@@ -116,7 +116,7 @@ def _rank_leaders(
         start = order.index(after) + 1
         order = order[start:] + order[:start]
     connected = [replica for replica in order if replica in replicas and state.is_connected(partition, replica)]
-    return sorted(connected, key=lambda replica: not state.is_active(partition, replica))
+    return sorted(connected, key=lambda replica: not state.should_lead(partition, replica))
 
 
 def _elect(state: ClusterState, partition: PartitionRecord, leader: int) -> PartitionRecord:
@@ -149,11 +149,22 @@ def remove_from_isr(
 
 
 def elect_preferred(state: ClusterState, partition: PartitionRecord) -> PartitionRecord | None:
-    """Elects the first replica if it is in sync and active."""
-    preferred = partition.replicas[0]
-    if partition.leader == preferred or preferred not in partition.isr or not state.is_active(partition, preferred):
+    """Elects the first replica if it is in sync and should lead."""
+    return _transfer_leadership(state, partition, partition.replicas[0])
+
+
+def elect_in_service(state: ClusterState, partition: PartitionRecord) -> PartitionRecord | None:
+    """Replaces a leader whose broker is out of service. That replica stays in the ISR."""
+    if partition.leader not in state.drains:
         return None
-    return _with_leader(_with_isr(state, partition, partition.isr), preferred)
+    ranked = _rank_leaders(state, partition, partition.isr)
+    return _transfer_leadership(state, partition, ranked[0]) if ranked else None
+
+
+def _transfer_leadership(state: ClusterState, partition: PartitionRecord, leader: int) -> PartitionRecord | None:
+    if partition.leader == leader or leader not in partition.isr or not state.should_lead(partition, leader):
+        return None
+    return _with_leader(_with_isr(state, partition, partition.isr), leader)
 
 
 def _elect_clean(state: ClusterState, partition: PartitionRecord) -> PartitionRecord | None:
@@ -500,25 +511,33 @@ def reassign_partitions(state: ClusterState, request: ReassignPartitionsRequest)
         name = str(change.partition)
         try:
             partition = state.partition(*key)
-            name = f"{state.topics_by_id[change.topic_id].name}-{change.partition}"
+            name = partition_name(state, partition)
             if key in seen:
                 raise InvalidReplicaAssignment(f"Partition {name} is listed twice. Remove one of the entries.")
             seen.add(key)  # Also if the change is invalid, so that each partition is checked only once.
-            if record := _reassign(state, partition, name, change.replicas):
+            if record := reassign(state, partition, change.replicas):
                 records.append(record)
             results.append(NamedError(name))
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))
-    accepted = any(not result.error for result in results)
+    accepted = not results or any(not result.error for result in results)
     if accepted and request.throttle >= 0 and request.throttle != state.reassignment_throttle:
         records.insert(0, ReassignmentThrottleRecord(request.throttle))
     return ControllerResult(records, ReassignPartitionsResponse(-1, results))
 
 
-def _reassign(
-    state: ClusterState, partition: PartitionRecord, name: str, target: list[int] | None
-) -> PartitionRecord | None:
-    original = partition.original_replicas
+def partition_name(state: ClusterState, partition: PartitionRecord) -> str:
+    """Returns `topic-partition`."""
+    return f"{state.topics_by_id[partition.topic_id].name}-{partition.partition}"
+
+
+def reassign(state: ClusterState, partition: PartitionRecord, target: list[int] | None) -> PartitionRecord | None:
+    """Starts or replaces the reassignment of one partition, or cancels it if `target` is `None`.
+
+    Raises:
+        RayQueueError: The target is invalid, or the partition is in a state that does not allow the change.
+    """
+    name, original = partition_name(state, partition), partition.original_replicas
     if target is None:
         if not partition.target:
             raise NoReassignmentInProgress(f"Partition {name} has no reassignment to cancel.")
@@ -550,11 +569,16 @@ def _check_target(state: ClusterState, partition: PartitionRecord, name: str, ta
             f"The replicas of partition {name} must be one or more distinct brokers, not {target}."
         )
     if unknown := sorted(set(target) - set(state.brokers)):
-        known = ", ".join(map(str, sorted(state.brokers)))
+        known = ", ".join(map(str, sorted(state.brokers_in_service())))
         raise InvalidReplicaAssignment(
             f"Cannot move partition {name} to broker {unknown[0]}, which does not exist. The brokers are {known}."
         )
-    if fenced := sorted(state.fenced_brokers.intersection(target).difference(partition.replicas)):
+    new = set(target) - set(partition.replicas)
+    if drained := sorted(new & state.drains.keys()):
+        raise InvalidReplicaAssignment(
+            f"Cannot move partition {name} to broker {drained[0]}, which is out of service. Choose another broker."
+        )
+    if fenced := sorted(new & state.fenced_brokers):
         raise InvalidReplicaAssignment(
             f"Cannot move partition {name} to broker {fenced[0]}, which is offline. Start the broker first."
         )
@@ -625,4 +649,4 @@ def _with_replicas(state: ClusterState, partition: PartitionRecord, replicas: li
     online = [replica for replica in replicas if replica in record.isr and state.is_online(partition, replica)]
     if not online:
         return None
-    return _with_leader(record, min(online, key=lambda replica: not state.is_active(partition, replica)))
+    return _with_leader(record, min(online, key=lambda replica: not state.should_lead(partition, replica)))

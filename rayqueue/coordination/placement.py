@@ -1,14 +1,14 @@
-"""Placement of replicas on brokers, and of brokers and coordinators on nodes. Every decision is deterministic."""
+"""Placement of replicas on brokers. Every decision is deterministic. `planner` places the brokers on nodes."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rayqueue.coordination.metadata import ActorKey, BrokerRecord, ClusterState
+from rayqueue.coordination.metadata import ActorKey, ClusterState
 from rayqueue.errors import InvalidReplicationFactor
-from rayqueue.raft.raft import QuorumStatus, RaftConfig
+from rayqueue.protocol.controller import DrainReason
 
 # If `port` is set, broker i listens on port + i. The other processes add these offsets.
 GROUPS_PORT_OFFSET = 500
@@ -18,13 +18,23 @@ PORT_MAX = 60_000
 # The maximum number of replica actors per broker, if that number is derived from the number of cores.
 DEFAULT_POOL_SIZE_MAX = 16
 
-VOTERS_MAX = RaftConfig.voters_max
-# A coordinator that has not responded to the leader for this long is not considered to be running.
-UNRESPONSIVE_MS = 3_000
-# A coordinator whose node is dead is replaced after this time. Until then, the node may return with its log.
-REPLACE_MS = 30_000
 
-# --- Replicas ---
+class Location(NamedTuple):
+    """The availability zone of a broker, which can be "", and its node."""
+
+    zone: str
+    node_id: str
+
+    def overlap(self, others: Iterable[Location]) -> tuple[int, int]:
+        """Returns how many of `others` are in the same zone, and how many are on the same node."""
+        zones = nodes = 0
+        for zone, node_id in others:
+            zones += zone == self.zone
+            nodes += node_id == self.node_id
+        return zones, nodes
+
+
+# --- New replicas ---
 
 
 class Assignment(NamedTuple):
@@ -37,15 +47,22 @@ class Assignment(NamedTuple):
 class ReplicaPlacer:
     """Assigns new partitions to unfenced brokers, taking the existing and the previously placed ones into account.
 
-    The preferred leader is the broker that is preferred for the fewest partitions. The followers go to nodes without a
-    replica of the partition, and then to the brokers with the fewest replicas. The second replica rotates, so that the
-    partitions of a failed broker do not all move to the same one. The broker id breaks ties. The slot then
+    The preferred leader is the broker that is preferred for the fewest partitions. The followers go to zones and nodes
+    without a replica of the partition, and then to the brokers with the fewest replicas. The second replica rotates, so
+    that the partitions of a failed broker do not all move to the same one. The broker id breaks ties. The slot then
     balances the leaders, and secondly the replicas, among the replica actors of those brokers.
+
+    A broker that is being removed gets no replicas. One on a draining node gets them only if there is no other.
     """
 
     def __init__(self, state: ClusterState) -> None:
         self._state = state
-        self._brokers = {broker.broker_id: broker for broker in state.unfenced_brokers()}
+        self._brokers = {
+            broker_id: broker
+            for broker_id, broker in sorted(state.brokers.items())
+            if broker_id not in state.fenced_brokers and state.drain_reason(broker_id) is not DrainReason.REMOVAL
+        }
+        self._locations = {broker_id: Location(one.zone, one.node_id) for broker_id, one in state.brokers.items()}
         # A broker is fenced later than its replica actors.
         self._without_actors = {
             broker_id
@@ -74,25 +91,36 @@ class ReplicaPlacer:
         """Places one partition. Raises the same error as `check`."""
         self.check(replication_factor)
         chosen: list[int] = []
-        per_node: Counter[str] = Counter()
 
-        def cost(broker: BrokerRecord) -> tuple[int, ...]:
-            number = broker.broker_id
+        def cost(number: int) -> tuple[int, ...]:
             is_last = len(chosen) + 1 == replication_factor
             leaves_no_leader = is_last and self._without_actors.issuperset([*chosen, number])
+            last_resort = leaves_no_leader, number in self._state.drains
             if not chosen:
-                return leaves_no_leader, self._leaders[number], self._replicas[number], number
+                return *last_resort, self._leaders[number], self._replicas[number], number
             successions = self._successors[chosen[0], number]
-            return leaves_no_leader, per_node[broker.node_id], self._replicas[number], successions, number
+            return *last_resort, *self._overlap(number, chosen), self._replicas[number], successions, number
 
         while len(chosen) < replication_factor:
-            best = min((broker for broker in self._brokers.values() if broker.broker_id not in chosen), key=cost)
-            chosen.append(best.broker_id)
-            per_node[best.node_id] += 1
+            chosen.append(min((number for number in self._brokers if number not in chosen), key=cost))
         chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0], follower])
         slot = self._choose_slot(chosen)
         self._count(chosen, chosen, slot)
         return Assignment(chosen, slot)
+
+    def replace(self, replicas: list[int], broker_id: int) -> list[int]:
+        """Returns `replicas` with a broker that is in service in place of `broker_id`, if there is such a broker."""
+        drains = self._state.drains
+        staying = [replica for replica in replicas if replica not in drains]
+        candidates = self._brokers.keys() - {*replicas, *drains, *self._without_actors}
+        if not candidates:
+            return replicas
+        best = min(candidates, key=lambda number: (self._overlap(number, staying), self._replicas[number], number))
+        self._replicas[best] += 1
+        return [best if replica == broker_id else replica for replica in replicas]
+
+    def _overlap(self, broker_id: int, others: list[int]) -> tuple[int, int]:
+        return self._locations[broker_id].overlap([self._locations[other] for other in others])
 
     def _choose_slot(self, replicas: list[int]) -> int:
         def cost(slot: int) -> tuple[int, int]:
@@ -120,139 +148,95 @@ class ReplicaPlacer:
             self._actor_replicas[self._actor(broker_id, slot)] += 1
 
 
-# --- Brokers ---
+# --- Rebalancing ---
+
+PartitionKey = tuple[str, int]
 
 
-class BrokerCount(NamedTuple):
-    """The desired number of brokers."""
+class _Balance:
+    """Counts the replicas or the preferred leaders of each broker, in total and for each topic."""
 
-    at_least: int
-    on_every_node: bool
+    def __init__(self) -> None:
+        self._total: Counter[int] = Counter()
+        self._by_topic: Counter[tuple[str, int]] = Counter()
 
-    @classmethod
-    def of(cls, brokers: int | None) -> BrokerCount:
-        """Converts the `brokers` argument of `rayqueue.start`, where `None` means one broker on every node."""
-        return cls(1, True) if brokers is None else cls(brokers, False)
+    def add(self, topic: str, broker_id: int, count: int = 1) -> None:
+        self._total[broker_id] += count
+        self._by_topic[topic, broker_id] += count
 
-    def merge(self, brokers: int | None) -> BrokerCount:
-        """Returns a count that satisfies both this one and another `brokers` argument."""
-        other = BrokerCount.of(brokers)
-        return BrokerCount(max(self.at_least, other.at_least), self.on_every_node or other.on_every_node)
+    def move(self, topic: str, source: int, target: int) -> None:
+        self.add(topic, source, -1)
+        self.add(topic, target)
 
-
-class NodeView(NamedTuple):
-    """A live node that can run brokers, with the ids of the brokers whose directories are on its disk."""
-
-    node_id: str
-    on_disk: frozenset[int]
-
-
-def plan_brokers(
-    nodes: Collection[NodeView],
-    assigned: Mapping[int, str],
-    running: Collection[int],
-    known: Collection[int],
-    wanted: BrokerCount,
-) -> dict[int, str]:
-    """Returns the node id for every broker that should be running. Planning again from the result changes nothing.
-
-    A broker stays on its node, or goes to the least loaded node that has its directory. New brokers are added on the
-    least loaded nodes until `wanted` is satisfied.
-
-    Args:
-        nodes: The usable nodes.
-        assigned: The node of each broker that has been started. Assignments to other nodes are ignored.
-        running: The brokers whose processes are running.
-        known: Every broker id that the cluster has had. These ids are not reused. They count towards `wanted`, because
-            their nodes may return, unless the cluster would have no broker at all.
-        wanted: The desired number of brokers.
-    """
-    node_ids = sorted(node.node_id for node in nodes)
-    plan = {broker_id: node_id for broker_id, node_id in assigned.items() if node_id in node_ids}
-    load = Counter(plan.values())
-
-    def assign(broker_id: int, choices: list[str]) -> None:
-        plan[broker_id] = min(choices, key=lambda node_id: (load[node_id], node_id))
-        load[plan[broker_id]] += 1
-
-    for broker_id in sorted({broker_id for node in nodes for broker_id in node.on_disk} - plan.keys()):
-        assign(broker_id, [node.node_id for node in nodes if broker_id in node.on_disk])
-    used_ids = {*known, *plan}
-
-    def add_broker(choices: list[str]) -> None:
-        broker_id = min(set(range(len(used_ids) + 1)) - used_ids)
-        used_ids.add(broker_id)
-        assign(broker_id, choices)
-
-    if wanted.on_every_node:
-        for node in sorted(nodes):
-            # A node that restarts before Ray notices its death gets a new node id, while its brokers are still assigned
-            # to the old one. So a node gets no new broker while a broker on its disk is not running.
-            if not load[node.node_id] and node.on_disk <= set(running):
-                add_broker([node.node_id])
-    while node_ids and (len(used_ids) < wanted.at_least or not plan):
-        add_broker(node_ids)
-    return plan
-
-
-# --- Coordinators ---
-
-
-def voters_wanted(coordinators: int, voters_max: int = VOTERS_MAX) -> int:
-    """Returns the largest possible odd number of voters. One more voter would not tolerate more failures."""
-    size = min(coordinators, voters_max)
-    return max(1, size if size % 2 else size - 1)
-
-
-class CoordinatorView(NamedTuple):
-    """The registered coordinators, as seen by the active one. All attributes are keyed by coordinator id.
-
-    Attributes:
-        nodes: The node ids.
-        directories: The directory ids.
-        idle_ms: The time since the last Raft response. Coordinators outside the quorum are missing.
-    """
-
-    nodes: dict[int, str]
-    directories: dict[int, str]
-    idle_ms: dict[int, int]
-
-    @classmethod
-    def of(cls, state: ClusterState, quorum: QuorumStatus) -> CoordinatorView:
-        """Builds the view from the active coordinator's state."""
-        return cls(
-            {number: record.node_id for number, record in state.coordinators.items()},
-            {number: record.directory_id for number, record in state.coordinators.items()},
-            {quorum.me.coordinator_id: 0, **{peer.voter.coordinator_id: peer.idle_ms for peer in quorum.peers}},
+    def cost(self, topic: str, source: int, target: int) -> tuple[int, int]:
+        """Returns how a move would change the imbalance of the topic and of the cluster. Less than (0, 0) is better."""
+        return (
+            self._by_topic[topic, target] + 1 - self._by_topic[topic, source],
+            self._total[target] + 1 - self._total[source],
         )
 
-    @property
-    def running(self) -> dict[int, str]:
-        """The node ids of the responsive coordinators."""
-        return {n: node for n, node in self.nodes.items() if self.idle_ms.get(n, UNRESPONSIVE_MS) < UNRESPONSIVE_MS}
 
+def plan_rebalance(
+    assignment: Mapping[PartitionKey, Sequence[int]],
+    locations: Mapping[int, Location],
+    min_factors: Mapping[str, int] | None = None,
+) -> dict[PartitionKey, list[int]]:
+    """Returns the new replicas of the partitions that should move. Planning again from the result changes nothing.
 
-def plan_coordinators(
-    view: CoordinatorView,
-    directories: Mapping[str, Mapping[int, str]],
-    alive: Collection[str],
-    assigned: Mapping[int, str],
-    brokers: int,
-) -> dict[int, str]:
-    """Returns the node id for every coordinator that should be running, by the same rules as `plan_brokers`.
+    A replica moves only if that improves the first of these goals that it affects: each partition is spread over
+    zones, each partition is spread over nodes, each topic is even among the brokers, and the brokers have equal numbers
+    of replicas. The preferred leaders are then balanced in the same way, which copies no data.
 
     Args:
-        view: The registered coordinators.
-        directories: For each usable node, the directory ids on its disk by coordinator id. A directory is ignored if
-            its coordinator has registered with another one since.
-        alive: The ids of all live nodes, including unusable ones.
-        assigned: The node of each coordinator that has been started.
-        brokers: The desired number of brokers, which determines the number of voters.
+        assignment: The replicas of each partition, by topic name and partition number. All must be in `locations`.
+        locations: The brokers to use.
+        min_factors: The replication factors to which topics should be raised, as far as there are brokers.
     """
-    nodes = [
-        NodeView(node_id, frozenset(n for n, found in on_disk.items() if view.directories.get(n, found) == found))
-        for node_id, on_disk in directories.items()
-    ]
-    known = [n for n, node in view.nodes.items() if node in alive or view.idle_ms.get(n, REPLACE_MS) < REPLACE_MS]
-    wanted = BrokerCount(voters_wanted(brokers), on_every_node=False)
-    return plan_brokers(nodes, {**assigned, **view.running}, view.running, known, wanted)
+    plan = {key: list(replicas) for key, replicas in assignment.items()}
+    for (topic, _), replicas in plan.items():
+        unused = [broker_id for broker_id in locations if broker_id not in replicas]
+        replicas += unused[: max(0, (min_factors or {}).get(topic, 0) - len(replicas))]
+    _balance_replicas(plan, locations)
+    _balance_leaders(plan)
+    return {key: replicas for key, replicas in plan.items() if replicas != list(assignment[key])}
+
+
+def _balance_replicas(plan: Mapping[PartitionKey, list[int]], locations: Mapping[int, Location]) -> None:
+    balance = _Balance()
+    for (topic, _), replicas in plan.items():
+        for broker_id in replicas:
+            balance.add(topic, broker_id)
+
+    def moves(topic: str, replicas: list[int]) -> Iterator[tuple[tuple[int, ...], int, int]]:
+        for source in replicas:
+            others = [locations[broker_id] for broker_id in replicas if broker_id != source]
+            zones, nodes = locations[source].overlap(others)
+            for target in locations.keys() - set(replicas):
+                new_zones, new_nodes = locations[target].overlap(others)
+                yield (new_zones - zones, new_nodes - nodes, *balance.cost(topic, source, target)), source, target
+
+    is_balanced = False
+    while not is_balanced:
+        is_balanced = True
+        for (topic, _), replicas in plan.items():
+            best = min(moves(topic, replicas), default=None)
+            if best is not None and best[0] < (0, 0, 0, 0):
+                _, source, target = best
+                replicas[replicas.index(source)] = target
+                balance.move(topic, source, target)
+                is_balanced = False
+
+
+def _balance_leaders(plan: Mapping[PartitionKey, list[int]]) -> None:
+    balance = _Balance()
+    for (topic, _), replicas in plan.items():
+        balance.add(topic, replicas[0])
+    is_balanced = False
+    while not is_balanced:
+        is_balanced = True
+        for (topic, _), replicas in plan.items():
+            cost, leader = min((balance.cost(topic, replicas[0], broker_id), broker_id) for broker_id in replicas)
+            if cost < (0, 0):
+                balance.move(topic, replicas[0], leader)
+                replicas.insert(0, replicas.pop(replicas.index(leader)))
+                is_balanced = False

@@ -46,6 +46,7 @@ from rayqueue.protocol.controller import (
     CreatePartitionsRequest,
     CreateTopicsRequest,
     DeleteTopicsRequest,
+    DrainReason,
     NamedError,
     TopicSpec,
     TopicsResponse,
@@ -214,8 +215,11 @@ class TopicCreator:
 
     def _default_factor(self) -> int:
         # Fenced brokers count too. Otherwise a topic created during an outage would keep fewer replicas permanently.
-        configured = self._context.config.default_replication_factor
-        return configured or max(1, min(DEFAULT_REPLICAS_MAX, len(self._state.brokers)))
+        state, configured = self._state, self._context.config.default_replication_factor
+        in_service = len(state.brokers_in_service())
+        draining = sum(drain.reason is DrainReason.NODE_DRAIN for drain in state.drains.values())
+        brokers = max(in_service, min(in_service + draining, state.size))
+        return configured or max(1, min(DEFAULT_REPLICAS_MAX, brokers))
 
 
 def _new_partitions(placer: ReplicaPlacer, topic_id: bytes, numbers: range, factor: int) -> list[Record]:

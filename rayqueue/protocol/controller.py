@@ -17,8 +17,16 @@ _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the r
 # --- Metadata ---
 
 
+class DrainReason(enum.Enum):
+    """The reason why a broker is out of service. See `coordination.drains`."""
+
+    REMOVAL = "removing"
+    NODE_DRAIN = "draining"
+    NODE_LOSS = "lost"
+
+
 class BrokerInfo(msgspec.Struct, array_like=True):
-    """A registered broker. `alive` is false while it is fenced."""
+    """A registered broker. `alive` is false while it is fenced, and `drain` is None while it is in service."""
 
     broker_id: int
     host: str
@@ -26,6 +34,8 @@ class BrokerInfo(msgspec.Struct, array_like=True):
     node_id: str
     incarnation: str
     alive: bool
+    zone: str = ""
+    drain: DrainReason | None = None
 
 
 class Endpoint(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
@@ -335,7 +345,7 @@ class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
 
     Attributes:
         throttle: The bytes per second that each replica actor sends to replicas that are being added. It applies to
-            all reassignments. 0 removes the limit, and -1 keeps the current one.
+            all reassignments, and ends with the last of them. 0 removes the limit, and -1 keeps the current one.
     """
 
     changes: LongList[Reassignment]
@@ -372,6 +382,7 @@ class RegisterBroker(msgspec.Struct, array_like=True):
     port: int
     node_id: str
     pool_size: int
+    zone: str = ""
 
 
 class RegisterReplicaActor(msgspec.Struct, array_like=True):

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import ray
 
-from rayqueue.errors import ConfigError
+import rayqueue
 from tests.chaos.faults_processes import BACK_WAIT_S, Outcome
-from tests.chaos.ray_cluster import Node
+from tests.chaos.ray_cluster import NAME, Node
 from tests.chaos.waiting import NotYet, pause, until
 from tests.chaos.world import NotPossible, World
 
@@ -33,42 +33,21 @@ def lose_node(world: World) -> Outcome:
 
 
 def lose_node_and_disk(world: World) -> Outcome:
-    """A node is lost with its disk, for good; an empty one takes its place, and its replicas are moved there."""
-    if stuck := world.lost & {broker for replicas in world.assignment().values() for broker in replicas}:
-        raise NotPossible(f"brokers {sorted(stuck)}, whose disks are lost already, still have replicas to make up for")
-    # Nothing that was acked may stand on this disk and one other that is away, only.
+    """Loses a node with its disk. An empty node gets a new broker, and the lost brokers are removed."""
+    # The lost disk must not hold the last copy of an acknowledged record or a vote that the majority needs.
     until(world.all_in_sync, BACK_WAIT_S, "all replicas in sync before a disk is lost")
     until(world.all_vote, BACK_WAIT_S, "three coordinators that vote before a disk is lost")
     node = _victim(world)
     brokers = _brokers_on(world, node)
-    there = _running(world)
     pids, gone = _lose(world, node, with_disk=True)
     proof = f"{len(pids)} processes ended; {gone}; {node.home} is {'there' if any(node.home.glob('*')) else 'empty'}"
     world.lost |= brokers
     world.cluster.start_node(node)
-    new = until(lambda: _running(world) - there, BACK_WAIT_S, "a broker on the new node")
-    proof += f"; broker {sorted(new)} is new; {_move(world, brokers, min(new))}"
-    return Outcome(f"node {node.number} with brokers {sorted(brokers)}", proof)
-
-
-def _move(world: World, lost: set[int], to: int) -> str:
-    """The replicas of lost brokers are given to another."""
-    wanted = {
-        (world.workload.topic, partition): [to if broker in lost else broker for broker in replicas]
-        for partition, replicas in world.assignment().items()
-        if lost & set(replicas)
-    }
-    try:
-        world.admin.reassign_partitions(wanted)
-    except ConfigError as error:
-        return f"its replicas stay where they were: {error}"
-
-    def moved() -> bool:
-        there = world.assignment()
-        return all(set(there[partition]) == set(replicas) for (_, partition), replicas in wanted.items())
-
-    until(moved, BACK_WAIT_S, f"the replicas of {sorted(lost)} on broker {to}")
-    return f"{len(wanted)} replicas were moved to broker {to}"
+    cluster = rayqueue.connect(NAME)
+    new = cluster.add_broker(node.node_id)
+    for broker_id in brokers:
+        cluster.remove_broker(broker_id, timeout_s=BACK_WAIT_S)
+    return Outcome(f"node {node.number} with brokers {sorted(brokers)}", f"{proof}; the replicas moved to broker {new}")
 
 
 def lose_ray(world: World) -> Outcome:

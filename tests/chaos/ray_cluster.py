@@ -98,7 +98,7 @@ class ChaosCluster:
         self.servers = rayqueue.start(NAME, data_dir=DATA, config=self.config).bootstrap_servers
 
     def start_node(self, node: Node) -> None:
-        """Starts a node of Ray; the coordinator starts a broker there."""
+        """Starts a Ray node. If its disk has a broker's directory, that broker starts again."""
         assert self._ray is not None
         head = {} if self._ray.head_node else {"include_dashboard": False}
         node.ray_node = self._ray.add_node(

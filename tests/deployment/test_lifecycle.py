@@ -23,20 +23,22 @@ BROKER, REPLICA, STANDBY = "c/broker-1", "c/broker-1/replica-0", "c/broker-1/rep
 @pytest.fixture
 def kill(monkeypatch) -> Mock:
     """Replaces Ray with actors whose `stop` is interrupted by Ctrl-C. Returns the mock of `kill`."""
-    fake = Mock(
-        actor_names=lambda _: [BROKER, REPLICA, STANDBY, "c/broker-10"],
-        find_each=lambda names: {name: name for name in names},
-        reports=lambda handles: {name: Mock(slot=0 if name == REPLICA else -1) for name in handles},
-        call=Mock(return_value=0),
-        call_all=Mock(side_effect=KeyboardInterrupt),
-    )
-    monkeypatch.setattr(lifecycle, "ray_actors", fake)
-    return fake.kill
+    fakes = {
+        "actor_names": lambda _: [BROKER, REPLICA, STANDBY, "c/broker-10"],
+        "find": lambda name: name,
+        "reports": lambda handles: {name: Mock(slot=0 if name == REPLICA else -1) for name in handles},
+        "call": Mock(return_value=0),
+        "call_all": Mock(side_effect=KeyboardInterrupt),
+        "kill": Mock(),
+    }
+    for name, fake in fakes.items():
+        monkeypatch.setattr(ray_actors, name, fake)
+    return fakes["kill"]
 
 
 def test_interrupted_restart_kills_the_stopped_broker(kill):
     with pytest.raises(KeyboardInterrupt):
-        lifecycle._remove_broker("c", 1)
+        lifecycle._shut_down_broker("c", 1)
     assert kill.mock_calls == [call(REPLICA), call(STANDBY), call(BROKER)]
 
 

@@ -3,54 +3,63 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
-import rayqueue
 from rayqueue.actors.deployment import nodes, placer
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.errors import ConfigError
 from rayqueue.testing import wait_until
 from tests.unit.actors.servers import HOST, MEMBER_TOKEN, Servers
 
+SELECTOR = {"rayqueue": "broker"}
 
-def test_every_usable_node_gets_a_broker(tmp_path, monkeypatch):
-    alive, hung, without_rayqueue = ["a", "b", "c"], {"hung"}, {"bare"}
 
-    def probe_result(task: None, node_id: str, address: str, data_dir: str) -> NodeReport:
-        version = "" if node_id in without_rayqueue else rayqueue.__version__
-        return NodeReport(node_id, address, version, data_dir=f"{tmp_path}/{node_id}")
+def test_every_usable_node_that_matches_the_selector_gets_a_broker(tmp_path, monkeypatch):
+    alive, hung, without_rayqueue = ["a", "b", "c"], {"hung"}, {"bare", "unselected"}
 
-    monkeypatch.setattr(nodes, "alive_nodes", lambda: dict.fromkeys(alive, HOST))
+    def list_nodes() -> list[NodeReport]:
+        return [NodeReport(one, HOST, {} if one == "unselected" else SELECTOR, is_head=one == "a") for one in alive]
+
+    def probe_result(task: None, node: NodeReport, data_dir: str) -> NodeReport:
+        if node.node_id in without_rayqueue:
+            return replace(node, error=ConfigError(f"Node {node.node_id} cannot import rayqueue."))
+        return replace(node, is_usable=True, data_dir=f"{tmp_path}/{node.node_id}")
+
+    monkeypatch.setattr(nodes, "list_nodes", list_nodes)
     monkeypatch.setattr(nodes, "start_probe", lambda *_: None)
     monkeypatch.setattr(nodes, "finished", lambda tasks, _: [node_id for node_id in tasks if node_id not in hung])
     monkeypatch.setattr(nodes, "probe_result", probe_result)
     monkeypatch.setattr(placer, "INTERVAL_S", 0.05)
     monkeypatch.setattr(placer, "REPROBE_INTERVAL_S", 0.2)
     brokers, coordinators = {}, {}
-    create_placer = partial(
-        placer.RayPlacer,
+    actors = Mock(
         start_broker=lambda options: brokers.update({options.node_id: options}),
         start_coordinator=lambda options, _: coordinators.update({options.coordinator_id: options}),
     )
     with closing(Servers(tmp_path / "a")) as servers:
-        first = servers.active_coordinator(create_placer=create_placer, node_id="a")
+        create_placer = partial(placer.RayPlacer, actors=actors)
+        first = servers.active_coordinator(create_placer=create_placer, node_id="a", node_selector=SELECTOR)
         wait_until(lambda: brokers.keys() == {"a", "b", "c"} and coordinators.keys() >= {1, 2})
         assert (coordinators[1].node_id, coordinators[2].node_id) == ("b", "c")
         assert brokers["b"].member_token == coordinators[1].member_token == MEMBER_TOKEN
 
-        alive += ["hung", "new"]
+        alive += ["hung", "unselected", "new"]
         wait_until(lambda: "new" in brokers)
         assert "hung" not in brokers
         hung.clear()
         wait_until(lambda: "hung" in brokers)
 
         alive += ["bare"]
-        (problem,) = wait_until(lambda: first.overview().problems)
+        (problem,) = wait_until(lambda: first.overview().placement.problems)
         assert "bare" in problem and "bare" not in brokers
         without_rayqueue.clear()
-        wait_until(lambda: "bare" in brokers and not first.overview().problems)
+        wait_until(lambda: "bare" in brokers and not first.overview().placement.problems)
+        assert "unselected" not in brokers
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from itertools import count
 from random import Random
 
 from rayqueue.coordination.node import VoterCandidate, next_membership_change
-from rayqueue.coordination.placement import voters_wanted
+from rayqueue.coordination.planner import voters_wanted
 from rayqueue.raft import messages
 from rayqueue.raft.messages import Membership, Voter, first_entries
 from rayqueue.raft.raft import RaftConfig
@@ -180,7 +180,7 @@ class Administrator:
         return next_membership_change(status, self._candidates(), VOTERS_MAX)
 
     def _candidates(self) -> list[VoterCandidate]:
-        return [VoterCandidate(node.me, f"node {node.coordinator_id}", node.up) for node in self._nodes.values()]
+        return [VoterCandidate(node.me, node.up) for node in self._nodes.values()]
 
     def settled(self) -> bool:
         """Returns whether a leader has the desired voters and no change is left."""

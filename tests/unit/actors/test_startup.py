@@ -14,8 +14,8 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.actors import actor as actor_module
-from rayqueue.actors.coordinator_directory import MetadataReplica, choose_replicas
-from rayqueue.actors.options import BrokerOptions
+from rayqueue.actors.coordinator_directory import current_replicas
+from rayqueue.actors.options import BrokerOptions, MetadataReplica
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
@@ -278,14 +278,15 @@ def test_configured_ports_are_distinct_for_different_pool_sizes():
 def test_duplicate_coordinator_directories_are_resolved_by_the_newest_membership():
     other, old, new = Voter(0, "other"), Voter(1, "old"), Voter(1, "new")
 
-    def chosen(newest: Membership) -> Voter:
+    def chosen(newest: Membership) -> Voter | None:
         replicas = [
             MetadataReplica(old, (1, 90), Membership((other, old))),
             MetadataReplica(new, (-1, -1), Membership()),
             MetadataReplica(other, (2, 50), newest),
         ]
-        return choose_replicas(replicas)[1].voter
+        return next((one.voter for one in current_replicas(replicas) if one.voter.coordinator_id == 1), None)
 
     assert chosen(Membership((other, new))) == new
     assert chosen(Membership((other, old), (new,))) == old
     assert chosen(Membership((other,), (new,))) == new
+    assert chosen(Membership((other,))) is None

@@ -7,9 +7,18 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.coordination.brokers import SessionTimeouts
+from rayqueue.coordination.brokers import RetireCoordinators, SessionTimeouts
 from rayqueue.coordination.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
-from rayqueue.coordination.metadata import COORDINATOR, GROUPS, MetadataImage, Record, decode_record
+from rayqueue.coordination.drains import DrainBroker
+from rayqueue.coordination.metadata import (
+    COORDINATOR,
+    GROUPS,
+    BrokerDrainRecord,
+    MetadataImage,
+    Record,
+    UnregisterCoordinatorRecord,
+    decode_record,
+)
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -28,6 +37,7 @@ from rayqueue.protocol.controller import (
     ControlledShutdownRequest,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
+    DrainReason,
     MetadataRequest,
     NamedError,
     Reassignment,
@@ -38,6 +48,7 @@ from rayqueue.protocol.controller import (
     RegisterReplicaActor,
     TopicsResponse,
 )
+from rayqueue.raft.messages import Voter
 from tests.unit.coordination.harness import TIMEOUTS, Cluster, Harness, create, dump, spec
 
 # --- Registration and responses ---
@@ -246,13 +257,13 @@ def test_uncommitted_request_times_out(cluster: Harness) -> None:
 def test_broker_is_fenced_and_unfenced(cluster: Harness) -> None:
     cluster.disconnect("b1.0")
     cluster.advance(TIMEOUTS.broker_ms - 1)
-    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
+    assert cluster.state.fenced_brokers == set()
     cluster.advance(1)
-    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0]
+    assert cluster.state.fenced_brokers == {1}
     cluster.create("a", 2)
     assert {p.leader for _, p in cluster.state.partitions()} == {0}
     cluster.broker(1, actors=False)
-    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
+    assert cluster.state.fenced_brokers == set()
 
 
 def test_brokers_have_time_to_reconnect_after_failover(cluster: Harness) -> None:
@@ -260,14 +271,14 @@ def test_brokers_have_time_to_reconnect_after_failover(cluster: Harness) -> None
     cluster.fail_over()
     cluster.broker(0, actors=False)
     cluster.advance(TIMEOUTS.broker_ms)
-    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0]
+    assert cluster.state.fenced_brokers == {1}
 
 
 def test_overlapping_sessions_keep_broker_unfenced(cluster: Harness) -> None:
     cluster.broker(1, actors=False)
     cluster.disconnect("b1.0")
     cluster.advance(2 * TIMEOUTS.broker_ms)
-    assert [b.broker_id for b in cluster.state.unfenced_brokers()] == [0, 1]
+    assert cluster.state.fenced_brokers == set()
 
 
 def test_producer_id_blocks_never_overlap(cluster: Harness) -> None:
@@ -407,7 +418,7 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
         harness.call(RegisterCoordinator(broker_id, f"d{broker_id}", f"c{broker_id}", "h", 1, "n"))
     for number in range(1, steps):
         names = list(harness.state.topics)
-        match rng.randrange(10):
+        match rng.randrange(12):
             case 0:
                 harness.broker(rng.randrange(3), generation=number)
             case 1 | 2:
@@ -431,6 +442,12 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
             case 8:
                 broker = rng.choice(list(harness.state.brokers.values()))
                 harness.send(ControlledShutdownRequest(broker.broker_id, broker.incarnation, 0))
+            case 9:
+                broker = rng.choice(list(harness.state.brokers.values()))
+                harness.call(DrainBroker(BrokerDrainRecord(broker.broker_id, DrainReason.NODE_DRAIN), broker.node_id))
+            case 10:
+                number = rng.randrange(3)
+                harness.call(RetireCoordinators([Voter(number, f"d{number}")], have_left=rng.random() < 0.5))
             case _:
                 connected = [
                     process
@@ -468,7 +485,7 @@ def test_snapshot_is_equivalent_to_log(seed: int) -> None:
 
 
 def test_random_snapshots_cover_every_record_type() -> None:
-    kinds: set[type] = set()
+    kinds: set[type] = {UnregisterCoordinatorRecord}  # A snapshot omits the coordinator instead.
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}

@@ -29,7 +29,7 @@ from rayqueue.coordination.node import (
     VoterManager,
     next_membership_change,
 )
-from rayqueue.coordination.placement import UNRESPONSIVE_MS, voters_wanted
+from rayqueue.coordination.planner import UNRESPONSIVE_MS, voters_wanted
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -39,7 +39,7 @@ from rayqueue.errors import (
 from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
 from rayqueue.raft import messages as raft
 from rayqueue.raft.messages import Action, Membership, Voter
-from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode
+from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode, apply_membership_change
 from tests.unit.coordination.harness import FakeSchemas
 
 # --- Unsupported records ---
@@ -191,9 +191,9 @@ def status(voters: str, learners: str = "", ready: str = "", me: int = 1) -> Quo
     return QuorumStatus(v(me), "leader", 2, v(me), membership, 9, 9, peers)
 
 
-def coordinators(nodes: str, dead: str = "") -> list[VoterCandidate]:
-    """Returns the coordinators 1, 2, ... on the nodes that the letters name."""
-    return [VoterCandidate(v(b), node, str(b) not in dead) for b, node in enumerate(nodes, 1)]
+def coordinators(count: int, dead: str = "", retiring: str = "") -> list[VoterCandidate]:
+    """Returns the coordinators 1 to `count`."""
+    return [VoterCandidate(v(n), str(n) not in dead, str(n) in retiring) for n in range(1, count + 1)]
 
 
 @pytest.mark.parametrize(("count", "wanted"), [(0, 1), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (100, 5)])
@@ -204,31 +204,34 @@ def test_number_of_voters_is_odd(count: int, wanted: int) -> None:
 @pytest.mark.parametrize(
     ("quorum", "candidates", "change"),
     [
-        (status("1"), coordinators("a"), None),
-        (status("1"), coordinators("ab"), None),
-        (status("123"), coordinators("abcd"), None),
-        (status("123"), coordinators("abcd", dead="3"), None),
-        (status("1"), coordinators("abc"), (Action.ADD_LEARNER, v(2))),
-        (status("1", "2", ready="2"), coordinators("abc"), (Action.ADD_LEARNER, v(3))),
-        (status("1", "23", ready="2"), coordinators("abc"), None),
-        (status("1", "23", ready="23"), coordinators("abc"), (Action.PROMOTE, v(2))),
-        (status("12", "3", ready="3"), coordinators("abc"), (Action.PROMOTE, v(3))),
-        (status("1", "2", ready="2"), coordinators("abc", dead="3"), None),
-        (status("129"), coordinators("abcd"), (Action.REMOVE, v(9))),
-        (status("12"), coordinators("abcd", dead="3"), (Action.ADD_LEARNER, v(4))),
-        (status("12", "3"), coordinators("abcd", dead="3"), (Action.REMOVE, v(3))),
-        (status("12", "9"), coordinators("abc"), (Action.REMOVE, v(9))),
-        (status("9", me=9), coordinators("ab"), None),
-        (status("1"), coordinators("aaabc"), (Action.ADD_LEARNER, v(4))),
-        (status("12"), coordinators("abbc"), (Action.ADD_LEARNER, v(4))),
-        (status("123"), coordinators("aabc"), (Action.ADD_LEARNER, v(4))),
-        (status("1234"), coordinators("aabc"), (Action.REMOVE, v(2))),
-        (status("123"), coordinators("aaa"), None),
-        (status("123", "4"), coordinators("abcd"), (Action.REMOVE, v(4))),
-        (status("12"), coordinators("ab"), (Action.REMOVE, v(2))),
-        (status("12", me=2), coordinators("ab"), (Action.REMOVE, v(1))),
-        (status("1234"), coordinators("abcd", dead="2"), (Action.REMOVE, v(2))),
-        (status("1234"), coordinators("abbd"), (Action.REMOVE, v(3))),
+        (status("1"), coordinators(1), None),
+        (status("1"), coordinators(2), None),
+        (status("123"), coordinators(4), None),
+        (status("123"), coordinators(4, dead="3"), None),
+        (status("1"), coordinators(3), (Action.ADD_LEARNER, v(2))),
+        (status("1", "2", ready="2"), coordinators(3), (Action.ADD_LEARNER, v(3))),
+        (status("1", "23", ready="2"), coordinators(3), None),
+        (status("1", "23", ready="23"), coordinators(3), (Action.PROMOTE, v(2))),
+        (status("12", "3", ready="3"), coordinators(3), (Action.PROMOTE, v(3))),
+        (status("1", "2", ready="2"), coordinators(3, dead="3"), None),
+        (status("129"), coordinators(4), (Action.REMOVE, v(9))),
+        (status("12"), coordinators(4, dead="3"), (Action.ADD_LEARNER, v(4))),
+        (status("12", "3"), coordinators(4, dead="3"), (Action.REMOVE, v(3))),
+        (status("12", "9"), coordinators(3), (Action.REMOVE, v(9))),
+        (status("9", me=9), coordinators(2), None),
+        (status("123", "4"), coordinators(4), (Action.REMOVE, v(4))),
+        (status("12"), coordinators(2), (Action.REMOVE, v(2))),
+        (status("12", me=2), coordinators(2), (Action.REMOVE, v(1))),
+        (status("1234"), coordinators(4, dead="2"), (Action.REMOVE, v(2))),
+        (status("123"), coordinators(4, retiring="1"), (Action.ADD_LEARNER, v(4))),
+        (status("123", "4"), coordinators(4, retiring="1"), None),
+        (status("123", "4", ready="4"), coordinators(4, retiring="1"), (Action.PROMOTE, v(4))),
+        (status("1234"), coordinators(4, retiring="1"), (Action.REMOVE, v(1))),
+        (status("123"), coordinators(4, dead="3", retiring="3"), (Action.REMOVE, v(3))),
+        (status("123"), coordinators(4, dead="4", retiring="3"), None),
+        (status("1", "2", ready="2"), coordinators(2, retiring="1"), (Action.PROMOTE, v(2))),
+        (status("1"), coordinators(1, retiring="1"), None),
+        (status("12345", "6", ready="6"), coordinators(6, retiring="2"), (Action.REMOVE, v(2))),
     ],
 )
 def test_next_membership_change(
@@ -238,30 +241,28 @@ def test_next_membership_change(
 
 
 def test_new_directory_replaces_old_voter() -> None:
-    candidates = [*coordinators("ab"), VoterCandidate(v(3, "new"), "c", True)]
+    candidates = [*coordinators(2), VoterCandidate(v(3, "new"), True)]
     assert next_membership_change(status("123"), candidates, 5) == (Action.REMOVE, v(3))
     assert next_membership_change(status("12"), candidates, 5) == (Action.ADD_LEARNER, v(3, "new"))
 
 
-def test_membership_converges_to_spread_voters() -> None:
-    for nodes in ("a", "ab", "abc", "aab", "aabb", "aabbc", "aaabcd", "aabbccdd"):
-        candidates = coordinators(nodes)
-        membership = Membership((v(1),))
-        for _ in range(40):
-            peers = [PeerStatus(x, 9, 0, True) for x in (*membership.voters, *membership.learners) if x != v(1)]
-            change = next_membership_change(
-                QuorumStatus(v(1), "leader", 2, v(1), membership, 9, 9, peers), candidates, 5
-            )
-            if change is None:
-                break
-            action, voter = change
-            voters = [x for x in membership.voters if x != voter] + [voter] * (action is Action.PROMOTE)
-            learners = [x for x in membership.learners if x != voter] + [voter] * (action is Action.ADD_LEARNER)
-            membership = Membership(tuple(voters), tuple(learners))
-        assert change is None and not membership.learners, nodes
-        assert len(membership.voters) == voters_wanted(len(nodes), 5)
-        homes = {nodes[x.coordinator_id - 1] for x in membership.voters}
-        assert len(homes) == min(len(set(nodes)), len(membership.voters)), nodes
+@pytest.mark.parametrize("count", range(1, 9))
+@pytest.mark.parametrize("retiring", ["", "1", "2", "12", "123"])
+@pytest.mark.parametrize("initial", ["1", "123", "12345"])
+def test_membership_converges_to_the_coordinators_that_stay(count: int, retiring: str, initial: str) -> None:
+    candidates = coordinators(max(count + len(retiring), len(initial)), retiring=retiring)
+    staying = {candidate.voter for candidate in candidates if not candidate.retiring}
+    membership, wanted = status(initial).membership, voters_wanted(len(staying))
+    for _ in range(40):
+        me, *others = (*membership.voters, *membership.learners)
+        quorum = QuorumStatus(me, "leader", 2, me, membership, 9, 9, [PeerStatus(x, 9, 0, True) for x in others])
+        if (change := next_membership_change(quorum, candidates, 5)) is None:
+            break
+        membership = apply_membership_change(membership, *change, RaftConfig())
+        assert isinstance(membership, Membership), membership
+        assert len(membership.voters) >= min(len(initial), wanted, 4)
+    assert change is None and not membership.learners
+    assert len(membership.voters) == wanted and staying.issuperset(membership.voters)
 
 
 # --- Pacing changes ---

@@ -1,4 +1,4 @@
-"""Placement of replicas, brokers and coordinators."""
+"""Placement and rebalancing of replicas."""
 
 from __future__ import annotations
 
@@ -12,21 +12,11 @@ from rayqueue.coordination.metadata import (
     BrokerFencingRecord,
     BrokerRecord,
     ClusterState,
-    CoordinatorRecord,
     PartitionRecord,
     TopicRecord,
     decode_record,
 )
-from rayqueue.coordination.placement import (
-    REPLACE_MS,
-    UNRESPONSIVE_MS,
-    BrokerCount,
-    CoordinatorView,
-    NodeView,
-    ReplicaPlacer,
-    plan_brokers,
-    plan_coordinators,
-)
+from rayqueue.coordination.placement import Location, ReplicaPlacer, plan_rebalance
 from rayqueue.errors import (
     InvalidReplicationFactor,
 )
@@ -36,8 +26,6 @@ from rayqueue.protocol.controller import (
     CreatePartitionsRequest,
     DeleteTopicsRequest,
 )
-from rayqueue.raft.messages import Membership, Voter
-from rayqueue.raft.raft import PeerStatus, QuorumStatus
 from tests.unit.coordination.harness import OK, Harness, create, dump, spec
 
 # --- Replicas ---
@@ -192,142 +180,65 @@ def test_random_requests_keep_invariants_and_replay_identically(sequence: list[o
     assert cluster.pending == set()
 
 
-# --- Brokers ---
-
-
-NODES = ["n0", "n1", "n2", "n3"]
-
-
-nodes = st.lists(st.sampled_from(NODES), unique=True).flatmap(
-    lambda ids: st.tuples(*(st.builds(NodeView, st.just(i), st.frozensets(st.integers(0, 5))) for i in ids))
-)
-
-
-assigned = st.dictionaries(st.integers(0, 5), st.sampled_from(NODES), max_size=4)
-
-
-known = st.sets(st.integers(0, 8), max_size=5)
-
-
-wanted = st.builds(BrokerCount, st.integers(1, 7), st.booleans())
-
-
-EVERY_NODE = BrokerCount.of(None)
-
-
-def view(node_id: str, *on_disk: int) -> NodeView:
-    return NodeView(node_id, frozenset(on_disk))
-
-
-@given(nodes, assigned, known, st.sets(st.integers(0, 5)), wanted)
-def test_broker_plan_is_stable_and_moves_no_broker(
-    nodes: tuple[NodeView, ...], assigned: dict[int, str], known: set[int], down: set[int], wanted: BrokerCount
-) -> None:
-    running = set(assigned) - down
-    result = plan_brokers(nodes, assigned, running, known, wanted)
-    alive = {node.node_id for node in nodes}
-    assert set(result.values()) <= alive
-    assert all(result[b] == node for b, node in assigned.items() if node in alive)
-    disks = {b: {n.node_id for n in nodes if b in n.on_disk} for n in nodes for b in n.on_disk}
-    for broker, homes in disks.items():
-        assert broker in result
-        assert result[broker] in homes or result[broker] == assigned.get(broker)
-    new = set(result) - set(disks) - {b for b, node in assigned.items() if node in alive}
-    assert not new & known
-    load = Counter(result.values())
-    if wanted.on_every_node:
-        waiting = {node.node_id for node in nodes if not node.on_disk <= running}
-        assert set(load) >= alive - waiting
-    if alive:
-        assert result and len(set(result) | known) >= wanted.at_least
-        enough = len(set(result) | known) == wanted.at_least or len(result) == 1
-        assert not new or enough or wanted.on_every_node
-    assert plan_brokers(nodes, result, running, known | set(result), wanted) == result
-
-
-def test_new_cluster_gets_requested_brokers() -> None:
-    fresh = [view("n0"), view("n1")]
-    assert plan_brokers(fresh, {}, [], [], EVERY_NODE) == {0: "n0", 1: "n1"}
-    assert plan_brokers(fresh, {}, [], [], BrokerCount.of(3)) == {0: "n0", 1: "n1", 2: "n0"}
-    assert plan_brokers(fresh, {}, [], [], BrokerCount.of(1)) == {0: "n0"}
-    assert plan_brokers([], {}, [], [], BrokerCount.of(3)) == {}
-
-
-def test_new_node_gets_new_broker_id() -> None:
-    assert plan_brokers([view("n0", 0), view("n1")], {0: "n0"}, [0], [0], EVERY_NODE) == {0: "n0", 1: "n1"}
-
-
-def test_broker_of_lost_node_is_not_replaced() -> None:
-    assert plan_brokers([view("n0", 0)], {0: "n0", 1: "n1"}, [0], [0, 1], BrokerCount.of(2)) == {0: "n0"}
-    back = [view("n0", 0), view("n9", 1)]
-    assert plan_brokers(back, {0: "n0"}, [0], [0, 1], BrokerCount.of(2)) == {0: "n0", 1: "n9"}
-
-
-def test_cluster_without_any_broker_gets_new_one() -> None:
-    assert plan_brokers([view("n0")], {}, [], [0], BrokerCount.of(1)) == {1: "n0"}
-
-
-def test_broker_count_never_decreases() -> None:
-    assert BrokerCount.of(3).merge(2) == BrokerCount.of(3) and BrokerCount.of(2).merge(3) == BrokerCount.of(3)
-    assert BrokerCount.of(3).merge(None) == EVERY_NODE.merge(3) == BrokerCount(3, True)
-
-
-def test_restarted_node_waits_for_its_own_brokers() -> None:
-    """Node n9 is n1 after a restart that Ray has not noticed yet."""
-    noticed_late = [view("n0", 0), view("n1", 1), view("n9", 1)]
-    assigned = {0: "n0", 1: "n1"}
-    assert plan_brokers(noticed_late, assigned, [0], [0, 1], EVERY_NODE) == assigned
-    assert plan_brokers([view("n0", 0), view("n9", 1)], assigned, [0], [0, 1], EVERY_NODE) == {0: "n0", 1: "n9"}
-
-
-def test_brokers_on_shared_file_system_are_spread() -> None:
-    shared = [view(node, 0, 1, 2) for node in ("n0", "n1", "n2")]
-    assert sorted(plan_brokers(shared, {}, [], [0, 1, 2], EVERY_NODE).values()) == ["n0", "n1", "n2"]
-
-
-# --- Coordinators ---
-
-
-HOMES = {0: "a", 1: "b", 2: "c"}
-DIRECTORIES = {"a": {0: "directory 0"}, "b": {1: "directory 1"}}
-
-
-def coordinators(idle_ms: int = 0, count: int = 3) -> CoordinatorView:
-    """Returns a view with one coordinator per node. The first is active, and the last has been idle for `idle_ms`."""
+@given(st.lists(st.sampled_from("abcd"), min_size=1, max_size=8), st.integers(1, 5), st.integers(1, 20))
+def test_replicas_are_spread_over_zones(zones: list[str], factor: int, partitions: int) -> None:
     state = ClusterState()
-    for number in range(count):
-        state.replay(CoordinatorRecord(number, f"directory {number}", "a process", "host", 1, HOMES[number]))
-    voters = [Voter(number, f"directory {number}") for number in range(count)]
-    peers = [PeerStatus(voter, 9, idle_ms if voter == voters[-1] else 0, True) for voter in voters[1:]]
-    status = QuorumStatus(voters[0], "leader", 2, voters[0], Membership(tuple(voters)), 9, 9, peers)
-    return CoordinatorView.of(state, status)
+    for number, zone in enumerate(zones):
+        state.replay(BrokerRecord(number, f"d{number}", f"i{number}", "h", 1, f"n{number}", 1, zone))
+    placer, factor = ReplicaPlacer(state), min(factor, len(zones))
+    for _ in range(partitions):
+        assert len({zones[number] for number in placer.place(factor).replicas}) == min(factor, len(set(zones)))
 
 
-def test_number_of_coordinators_is_odd() -> None:
-    first, empty = coordinators(count=1), {"a": {0: "directory 0"}, "b": {}, "c": {}}
-    assert plan_coordinators(first, empty, empty, {}, brokers=3) == HOMES
-    assert plan_coordinators(first, empty, empty, {}, brokers=2) == {0: "a"}
+# --- Rebalancing ---
 
 
-def test_unresponsive_coordinator_is_not_running() -> None:
-    assert set(coordinators(UNRESPONSIVE_MS - 1).running) == {0, 1, 2}
-    assert set(coordinators(UNRESPONSIVE_MS).running) == {0, 1}
+@st.composite
+def assignments(draw: st.DrawFn, broker_count: int) -> dict[tuple[str, int], list[int]]:
+    """Returns topics whose replicas are on some of the brokers."""
+    used = draw(st.lists(st.integers(0, broker_count - 1), min_size=1, unique=True))
+    assignment = {}
+    for topic in draw(st.sets(st.sampled_from("abc"), min_size=1)):
+        factor = draw(st.integers(1, min(3, len(used))))
+        for number in range(draw(st.integers(1, 12))):
+            assignment[topic, number] = draw(st.permutations(used))[:factor]
+    return assignment
 
 
-def test_coordinator_of_lost_node_is_replaced_after_delay() -> None:
-    usable = {**DIRECTORIES, "d": {}}
-    assert plan_coordinators(coordinators(REPLACE_MS - 1), usable, usable, HOMES, 3) == {0: "a", 1: "b"}
-    assert plan_coordinators(coordinators(REPLACE_MS), usable, usable, HOMES, 3) == {0: "a", 1: "b", 2: "d"}
+def spread(counts: Counter[int], broker_count: int) -> int:
+    return max(counts[number] for number in range(broker_count)) - min(counts[number] for number in range(broker_count))
 
 
-def test_coordinator_returns_to_its_directory() -> None:
-    idle = coordinators(UNRESPONSIVE_MS)
-    back = {**DIRECTORIES, "c again": {2: "directory 2"}}
-    assert plan_coordinators(idle, back, back, HOMES, 3) == {0: "a", 1: "b", 2: "c again"}
-    replaced = {**DIRECTORIES, "d": {2: "old directory"}}
-    assert plan_coordinators(idle, replaced, replaced, HOMES, 3) == {0: "a", 1: "b"}
+@given(st.integers(1, 6), st.data())
+def test_rebalance_evens_out_every_topic_and_the_cluster(broker_count: int, data: st.DataObject) -> None:
+    before = data.draw(assignments(broker_count))
+    locations = {number: Location("", f"n{number}") for number in range(broker_count)}
+    after = before | plan_rebalance(before, locations)
+    assert all(len(set(after[key])) == len(replicas) for key, replicas in before.items())
+    assert spread(Counter(number for replicas in after.values() for number in replicas), broker_count) <= 1
+    for topic in {topic for topic, _ in after}:
+        partitions = [replicas for (name, _), replicas in after.items() if name == topic]
+        assert spread(Counter(number for replicas in partitions for number in replicas), broker_count) <= 1
+    assert plan_rebalance(after, locations) == {}
 
 
-def test_coordinator_on_live_but_unusable_node_is_not_replaced() -> None:
-    alive = {"a", "b", "c", "d"}
-    assert plan_coordinators(coordinators(REPLACE_MS), {**DIRECTORIES, "d": {}}, alive, HOMES, 3) == {0: "a", 1: "b"}
+@given(st.lists(st.sampled_from("abc"), min_size=1, max_size=6), st.data())
+def test_rebalance_spreads_partitions_over_zones(zones: list[str], data: st.DataObject) -> None:
+    before = data.draw(assignments(len(zones)))
+    after = before | plan_rebalance(before, {number: Location(zone, f"n{number}") for number, zone in enumerate(zones)})
+    for replicas in after.values():
+        assert len({zones[number] for number in replicas}) == min(len(replicas), len(set(zones)))
+
+
+@pytest.mark.parametrize("partitions", [5, 10, 12, 30, 100])
+def test_rebalance_moves_only_what_the_new_brokers_need(partitions: int) -> None:
+    placer = ReplicaPlacer(cluster_of([(number, 1) for number in range(3)]))
+    before = {("t", number): placer.place(3).replicas for number in range(partitions)}
+    after = before | plan_rebalance(before, {number: Location("", f"n{number}") for number in range(5)})
+    assert all(set(after[key]) - set(before[key]) <= {3, 4} for key in before)
+    assert spread(Counter(replicas[0] for replicas in after.values()), 5) <= 1
+
+
+def test_rebalance_raises_a_replication_factor_as_far_as_there_are_brokers() -> None:
+    locations = {number: Location("", f"n{number}") for number in range(2)}
+    assert plan_rebalance({("offsets", 0): [0], ("t", 0): [1]}, locations, {"offsets": 3}) == {("offsets", 0): [0, 1]}

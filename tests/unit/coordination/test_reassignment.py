@@ -332,13 +332,15 @@ def test_partitions_of_one_request_are_independent() -> None:
     assert [cluster.partition_at(n).target for n in range(3)] == [[2, 3], [], [3, 4]]
 
 
-def test_throttle_is_set_by_request_and_kept_by_cancellation() -> None:
-    cluster = Cluster(2, brokers=BROKERS)
+def test_throttle_lasts_until_the_last_reassignment_ends() -> None:
+    cluster = Cluster(2, partitions=2, brokers=BROKERS)
     cluster.reassign([2, 3], throttle=1_000_000)
-    assert cluster.state.reassignment_throttle == 1_000_000
+    cluster.reassign([2, 3], number=1)
     cluster.reassign(None)
     assert cluster.state.reassignment_throttle == 1_000_000
-    cluster.reassign([2, 3], throttle=0)
+    cluster.call(ReassignPartitionsRequest([], throttle=5))
+    assert cluster.state.reassignment_throttle == 5
+    cluster.reassign(None, number=1)
     assert cluster.state.reassignment_throttle == 0
 
 

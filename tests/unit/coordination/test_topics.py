@@ -131,7 +131,7 @@ def test_default_replication_factor(brokers: int, config: dict[str, int], factor
 def test_default_replication_factor_counts_fenced_brokers(cluster: Harness) -> None:
     cluster.disconnect("b2.0")
     cluster.advance(60_000)
-    assert len(cluster.state.unfenced_brokers()) == 2
+    assert len(cluster.state.fenced_brokers) == 1
     result = failure(cluster, spec("a"))
     assert result.error == InvalidReplicationFactor.code
     assert cluster.change(create(spec("a", replication_factor=2))).results == [NamedError("a")]

@@ -1,0 +1,214 @@
+"""Runs deployment code in the right Ray job: inside the cluster, and without the caller's runtime environment.
+
+Two kinds of caller cannot run it directly:
+
+* A process that is connected through Ray Client (`ray://`) has only a part of Ray's API. `on_cluster` runs a function
+  in a task on the head node instead.
+* A detached actor inherits the runtime environment of the job that creates it, and Ray has no option to prevent that.
+  The cluster would keep that job's secrets and working directory for its whole life. `in_clean_job` runs a function in
+  a new job, whose environment has only what is needed to import rayqueue.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import logging.handlers
+import multiprocessing
+import os
+import pickle
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from typing import Any, ParamSpec, TypeVar
+
+import ray
+import ray.exceptions
+import ray.util.client
+
+import rayqueue
+from rayqueue.actors.deployment.nodes import HEAD_RESOURCE, first_line, is_in_runtime_env_cache
+from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# The fields of a runtime environment that provide the interpreter and its packages.
+INTERPRETER_FIELDS = ("conda", "config", "container", "image_uri", "pip", "py_executable", "uv")
+# The packages that the servers import, apart from Ray.
+SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
+
+_CHILD_CODE = f"import json, sys; sys.path = json.loads(sys.argv[1]); import {__name__} as jobs; jobs.run_child()"
+
+
+def uses_ray_client() -> bool:
+    """Returns whether this process is connected through Ray Client."""
+    return ray.util.client.ray.is_connected()
+
+
+# Ray Client
+
+
+def on_cluster(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorates a function so that it runs on the head node if the caller is connected through Ray Client."""
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        if not uses_ray_client():
+            return function(*args, **kwargs)
+        return _run_on_head(functools.partial(wrapper, *args, **kwargs))
+
+    return wrapper
+
+
+def _run_on_head(call: Callable[[], T]) -> T:
+    # Ray pickles a nested function by value, so it also runs on a head that lacks rayqueue.
+    def run(version: str, pickled_call: bytes) -> bytes | None:
+        import importlib.util
+        import pickle
+
+        if importlib.util.find_spec("rayqueue") is None or importlib.import_module("rayqueue").__version__ != version:
+            return None
+        return pickle.loads(pickled_call)()
+
+    remote: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(run)
+    task = remote.remote(rayqueue.__version__, pickle.dumps(functools.partial(_pickled_outcome, call)))
+    try:
+        outcome = ray.get(task)
+    except KeyboardInterrupt:
+        ray.cancel(task)
+        raise
+    except ray.exceptions.RayTaskError as error:
+        raise RayQueueError(f"The task on Ray's head node failed: {error}") from error
+    except ray.exceptions.RayError as error:
+        raise BrokerNotAvailable(f"Failed to run a task on Ray's head node: {first_line(error)}") from error
+    if outcome is None:
+        raise ConfigError(
+            f"Ray Client runs rayqueue on the head node, which does not have rayqueue {rayqueue.__version__}. Install "
+            "it there, or add it to the runtime_env of ray.init()."
+        )
+    return _unpickle_outcome(outcome)
+
+
+def _pickled_outcome(call: Callable[[], Any]) -> bytes:
+    try:
+        return pickle.dumps(call())
+    except RayQueueError as error:
+        return pickle.dumps(error)
+
+
+def _unpickle_outcome(outcome: bytes) -> Any:
+    result = pickle.loads(outcome)
+    if isinstance(result, RayQueueError):
+        raise result
+    return result
+
+
+# Runtime environments
+
+
+def in_clean_job(call: Callable[[], T]) -> T:
+    """Runs a picklable function in a job whose runtime environment has only what is needed to import rayqueue.
+
+    If the caller's own environment has nothing else, the function runs in this process.
+    """
+    context = ray.get_runtime_context()
+    current = {name: value for name, value in context.runtime_env.items() if value and not name.startswith("_")}
+    needed = needed_runtime_env(current, _server_package_paths()) if current else {}
+    if needed == current:
+        return call()
+
+    connection, child_connection = multiprocessing.Pipe()
+    with connection:
+        with child_connection:
+            command = [sys.executable, "-c", _CHILD_CODE, json.dumps(list(map(os.path.abspath, sys.path)))]
+            child = subprocess.Popen(
+                command, stdin=child_connection.fileno(), cwd="/", env=_child_environment(), start_new_session=True
+            )
+        try:
+            connection.send((context.gcs_address, needed, call))
+            while isinstance(message := connection.recv(), logging.LogRecord):
+                logger = logging.getLogger(message.name)
+                if logger.isEnabledFor(message.levelno):
+                    logger.handle(message)
+        except (EOFError, ConnectionError):
+            raise RayQueueError(f"The job that starts the cluster exited with status {child.wait()}.") from None
+        except BaseException:
+            child.send_signal(signal.SIGINT)  # The function cleans up as it would in this process.
+            raise
+        finally:
+            child.wait()
+    return _unpickle_outcome(message)
+
+
+def needed_runtime_env(runtime_env: dict[str, Any], package_paths: list[str]) -> dict[str, Any]:
+    """Returns the part of a runtime environment that the servers need.
+
+    Args:
+        runtime_env: The environment of a job.
+        package_paths: The files from which a worker of that job would import `SERVER_PACKAGES`.
+    """
+
+    def provides_a_package(directory: str) -> bool:
+        return any(directory in path for path in package_paths)
+
+    needed = {name: runtime_env[name] for name in INTERPRETER_FIELDS if name in runtime_env}
+    # `uv run` finds its project in the working directory, and a requirement can name a file in it.
+    if provides_a_package("/working_dir_files/") or "py_executable" in needed or "WORKING_DIR" in repr(needed):
+        needed["working_dir"] = runtime_env.get("working_dir")
+    if provides_a_package("/py_modules_files/"):
+        needed["py_modules"] = runtime_env.get("py_modules")
+    python_path = runtime_env.get("env_vars", {}).get("PYTHONPATH", "")
+    if any(provides_a_package(os.path.normpath(entry)) for entry in python_path.split(os.pathsep) if entry):
+        needed["env_vars"] = {"PYTHONPATH": python_path}
+    return {name: value for name, value in needed.items() if value}
+
+
+def _server_package_paths() -> list[str]:
+    def find(packages: tuple[str, ...]) -> list[str]:
+        import importlib.util
+
+        return [spec.origin for name in packages if (spec := importlib.util.find_spec(name)) and spec.origin]
+
+    # A driver does not run in its own runtime environment, so only a task can show what that provides.
+    remote: Any = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001})(find)
+    try:
+        return ray.get(remote.remote(SERVER_PACKAGES))
+    except ray.exceptions.RayError as error:
+        raise ConfigError(f"Failed to set up the runtime environment of this job: {error}") from error
+
+
+def _child_environment() -> dict[str, str]:
+    """Returns this process's variables, except those through which `ray.init` would rebuild the job's environment."""
+    variables = {**os.environ, "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+    variables.pop("RAY_JOB_CONFIG_JSON_ENV_VAR", None)
+    entries = variables.get("PYTHONPATH", "").split(os.pathsep)
+    variables["PYTHONPATH"] = os.pathsep.join(
+        entry for entry in entries if entry and not is_in_runtime_env_cache(entry)
+    )
+    return variables
+
+
+class _ParentHandler(logging.handlers.QueueHandler):
+    """Sends log records to the parent process."""
+
+    def enqueue(self, record: logging.LogRecord) -> None:
+        self.queue.send(record)  # type: ignore[attr-defined]
+
+
+def run_child() -> None:
+    """The main function of the process that `in_clean_job` starts. Its standard input is a socket to the parent."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # The parent may have been started with SIGINT ignored.
+    connection = Connection(os.dup(0))
+    logger = logging.getLogger("rayqueue")
+    logger.addHandler(_ParentHandler(connection))  # type: ignore[arg-type]
+    logger.setLevel(logging.INFO)
+    try:
+        address, runtime_env, call = connection.recv()
+        ray.init(address=address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.ERROR)
+        connection.send(_pickled_outcome(call))
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)

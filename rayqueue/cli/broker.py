@@ -1,0 +1,223 @@
+"""The `rayqueue broker` and `rayqueue quorum` commands."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from rayqueue.cli import output
+from rayqueue.cli.cluster import show_progress
+from rayqueue.cli.options import Connection, confirm, connection_options, json_option, name_option, throttle_option
+from rayqueue.net.addresses import format_address
+
+if TYPE_CHECKING:
+    from rayqueue.cluster import QuorumRecovery
+
+MAX_LISTED_PARTITIONS = 10
+
+
+@click.group("broker")
+def broker_commands() -> None:
+    """List, add and remove brokers, and balance their load."""
+
+
+@broker_commands.command("list")
+@json_option
+@connection_options
+def list_brokers(as_json: bool, connection: Connection) -> None:
+    """List the brokers with their nodes and their load.
+
+    Examples:
+
+    \b
+        rayqueue broker list
+    """
+    with connection.admin() as admin:
+        brokers = admin.describe_cluster().brokers
+    if as_json:
+        output.write_json([dataclasses.asdict(broker) for broker in brokers])
+        return
+    rows = [
+        (b.broker_id, b.state, format_address(b.host, b.port), b.node_id[:8], b.zone or None, b.leads, b.replicas)
+        for b in brokers
+    ]
+    output.table(("ID", "STATE", "ADDRESS", "NODE", "ZONE", "LEADERS", "REPLICAS"), rows, ("LEADERS", "REPLICAS"))
+
+
+@broker_commands.command()
+@click.option(
+    "--node",
+    metavar="NODE",
+    help="IP address or ID of the Ray node for the broker. Default: the eligible node with the fewest brokers.",
+)
+@name_option
+@json_option
+def add(node: str | None, cluster: str, as_json: bool) -> None:
+    """Start another broker.
+
+    New partitions use the broker immediately. Run 'rayqueue broker rebalance' to move existing partitions to it.
+
+    Examples:
+
+    \b
+        rayqueue broker add
+        rayqueue broker add --node 10.0.0.7
+    """
+    with show_progress():
+        from rayqueue import cluster as api
+
+        broker_id = api.connect(cluster).add_broker(node)
+    if as_json:
+        output.write_json({"broker_id": broker_id})
+    else:
+        output.write(f"Added broker {broker_id}. To move existing partitions to it, run 'rayqueue broker rebalance'.")
+
+
+@broker_commands.command()
+@click.argument("broker_id", metavar="ID", type=click.IntRange(min=0))
+@throttle_option
+@click.option("--cancel", is_flag=True, help="Stop a removal and keep the broker. Moves that have started complete.")
+@name_option
+@json_option
+def remove(broker_id: int, throttle: int | None, cancel: bool, cluster: str, as_json: bool) -> None:
+    """Move a broker's replicas and its coordinator's vote to other nodes, and stop it.
+
+    Clients can produce and consume during the removal. The command also works for a broker whose node is lost.
+
+    Examples:
+
+    \b
+        rayqueue broker remove 2
+        rayqueue broker remove 2 --throttle 50MiB
+        rayqueue broker remove 2 --cancel
+    """
+    note = f"The removal continues. To stop it, run 'rayqueue broker remove {broker_id} --cancel'."
+    with show_progress():
+        from rayqueue import cluster as api
+
+        running = api.connect(cluster)
+        if cancel:
+            running.cancel_broker_removal(broker_id)
+        else:
+            with _on_interrupt(note):
+                running.remove_broker(broker_id, throttle)
+    if as_json:
+        output.write_json({"broker_id": broker_id, "removed": not cancel})
+    else:
+        output.write(f"Broker {broker_id} stays in the cluster." if cancel else f"Removed broker {broker_id}.")
+
+
+@broker_commands.command()
+@throttle_option
+@name_option
+@json_option
+def rebalance(throttle: int | None, cluster: str, as_json: bool) -> None:
+    """Spread the replicas and the leaders evenly over the brokers.
+
+    Clients can produce and consume while the partitions move.
+
+    Examples:
+
+    \b
+        rayqueue broker rebalance
+        rayqueue broker rebalance --throttle 50MiB
+    """
+    with show_progress():
+        from rayqueue import cluster as api
+
+        running = api.connect(cluster)
+        with _on_interrupt("The moves that have started continue. 'rayqueue topic reassignments' lists them."):
+            changed = running.rebalance(throttle)
+    if as_json:
+        output.write_json({"reassigned": changed})
+    else:
+        output.write(f"Reassigned {output.count_text(changed, 'partition')}. The cluster is balanced.")
+
+
+@contextmanager
+def _on_interrupt(note: str) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        output.info(note)
+        raise
+
+
+@click.group("quorum")
+def quorum_commands() -> None:
+    """Repair the quorum of coordinators that stores the cluster's metadata."""
+
+
+@quorum_commands.command()
+@click.option(
+    "--data-dir",
+    envvar="RAYQUEUE_DATA_DIR",
+    type=click.Path(file_okay=False),
+    metavar="PATH",
+    help="Data directory of the cluster, if it has been shut down. Default: as for 'rayqueue start'.",
+)
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@name_option
+def recover(data_dir: str | None, yes: bool, cluster: str) -> None:
+    """Bring a cluster back after a majority of its coordinators is lost permanently.
+
+    The surviving coordinator with the most recent metadata becomes the only voter, and all processes restart. The
+    command first shows what may be lost and asks for confirmation. If the lost nodes can return with their disks, start
+    them instead.
+
+    Examples:
+
+    \b
+        rayqueue quorum recover
+    """
+
+    def ask(recovery: QuorumRecovery) -> bool:
+        output.write(_describe_recovery(recovery))
+        if not yes:
+            confirm("Recover the quorum?", "Pass --yes to recover the quorum without a confirmation.")
+        return True
+
+    with show_progress():
+        from rayqueue import cluster as api
+
+        running = api.recover_quorum(cluster, data_dir, confirm=ask)
+    if running is None:
+        output.write("Recovered the quorum. Run 'rayqueue start' with the same options as before, but omit --brokers.")
+    else:
+        output.write(f"Recovered the quorum. Cluster {cluster} is running. Run 'rayqueue status' to check it.")
+
+
+def _describe_recovery(recovery: QuorumRecovery) -> str:
+    lines = [
+        f"Coordinator {recovery.coordinator_id} will become the only voter, and all processes will restart.",
+        f"Lost coordinators: {_listed(recovery.lost_coordinators)}",
+        f"Lost brokers: {_listed(recovery.lost_brokers)}",
+        "",
+        "What may be lost:",
+        "  - The last metadata changes before the failure. A new topic can be missing, and a deleted one can return.",
+        "    A partition that was being moved can lose its records.",
+        "  - Acknowledged records and committed offsets that were stored only on the lost brokers.",
+    ]
+    if recovery.offline_partitions:
+        lines += [
+            "",
+            "These partitions have no surviving in-sync replica and will stay offline:",
+            f"  {_listed(recovery.offline_partitions)}",
+        ]
+    if recovery.read_only_partitions:
+        lines += [
+            "",
+            "These partitions will reject writes with acks=all until new brokers have copied them:",
+            f"  {_listed(recovery.read_only_partitions)}",
+        ]
+    return "\n".join([*lines, "", "Continue only if the lost coordinators will never run again."])
+
+
+def _listed(items: list[int] | list[str]) -> str:
+    omitted = len(items) - MAX_LISTED_PARTITIONS
+    text = ", ".join(map(str, items[:MAX_LISTED_PARTITIONS])) or "none"
+    return f"{text} and {omitted} more" if omitted > 0 else text
