@@ -282,6 +282,12 @@ class WriteFailed(RayQueueError):
     write_id: int = -1
 
 
+class RangeChanged(RayQueueError):
+    """Records were removed during a read, so that a retried task of `read_topic` would omit or repeat other rows."""
+
+    code = 1020
+
+
 class RequestTimeout(RayQueueError, TimeoutError):
     """No response arrived in time. Retriable."""
 
@@ -322,7 +328,7 @@ class CorruptLog(StorageError):
 
 
 class ArchiveMismatch(RayQueueError, ValueError):
-    """The Parquet files belong to a different topic or are inconsistent with each other."""
+    """A directory contains unexpected files, or Parquet files that are inconsistent or belong to another topic."""
 
     code = 1007
 

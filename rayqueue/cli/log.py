@@ -148,8 +148,8 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     from rayqueue.protocol.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
     from rayqueue.protocol.schemas import DEFAULT_SCHEMA
 
-    header, count = batch.header, batch.rows.num_rows
     table = pa.Table.from_batches([batch.rows])
+    header, count = batch.header, table.num_rows
     offsets = range(header.base_offset, header.base_offset + count)
     if header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
         offsets, table = table.column(-1), table.remove_column(table.num_columns - 1)

@@ -116,7 +116,7 @@ def _describe_cause(error: BaseException) -> str:
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, RayQueueError):
-            description = f"{type(cause).__name__}: {cause}"
+            description = f"{type(cause).__name__}: {cause}".rstrip(".")
         cause = getattr(cause, "cause", None) or cause.__cause__
     return description
 

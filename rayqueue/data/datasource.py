@@ -3,15 +3,25 @@
 The driver plans a read in three steps. It asks the leaders for the sizes and batch boundaries of the range. It assigns
 the intervals to nodes that have a replica. It then splits each node's intervals into tasks of about equal size. Splits
 are at batch boundaries, so that no batch is read twice.
+
+When Ray retries a task or reconstructs its output, it keeps the blocks that it already has and takes only the others
+from the new attempt. All attempts must therefore produce the same tables, or rows would be lost. Usually every offset
+has a record, and each attempt checks that by itself. On a compacted topic or with `on_missing="earliest"`, records can
+disappear at any time, and replicas can differ. The attempts then compare digests of their tables through an actor.
 """
 
 from __future__ import annotations
 
+import hashlib
 import inspect
+import logging
+import operator
+import uuid
+import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import dataclass, field
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -37,8 +47,11 @@ from rayqueue.data.topic_range import (
     check_available,
     resolve_range,
 )
+from rayqueue.errors import RangeChanged
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
+
+log = logging.getLogger("rayqueue.data")
 
 # The default columns of an untyped topic are those of `ray.data.read_kafka`.
 KAFKA_COLUMNS = ("offset", "key", "value", "topic", "partition", "timestamp", "timestamp_type", "headers")
@@ -60,6 +73,9 @@ _RAY_OPTIONS = frozenset(inspect.signature(ray.data.read_datasource).parameters)
 # Ray Data's name for a column of nulls that only preserves the number of rows in a table without other columns.
 _STUB_COLUMN = "__bsp_stub"
 
+# The actors from `_get_journal`, by node id and job id. Those ids change if the process connects to Ray again.
+_journals: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
+
 
 def read_topic(
     topic: str | TopicRange,
@@ -79,6 +95,9 @@ def read_topic(
     and does not include records that arrive later. `count()`, `schema()` and `size_bytes()` do not start any tasks.
     Read tasks prefer nodes that have a replica, where they memory-map the segment files.
 
+    On a compacted topic or with `on_missing="earliest"`, an execution returns the records that remain at that time.
+    `count()` still returns the number at the time of this call.
+
     Args:
         topic: The name of a topic, or a `TopicRange`.
         start_offset: The first record to read. See `topic_range` for the accepted values.
@@ -89,7 +108,7 @@ def read_topic(
             `ray.data.read_kafka`.
         group_id: The consumer group that the position `"committed"` refers to.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
-            `"earliest"` skips the deleted records.
+            `"earliest"` skips the deleted records and logs a warning.
         override_num_blocks: The number of read tasks. By default each task reads at least 32 MB.
         concurrency: The maximum number of concurrent read tasks.
         **options: Options of `ray.data.read_datasource`, such as `num_cpus` and `label_selector`, and consumer
@@ -102,6 +121,7 @@ def read_topic(
         SchemaMismatch: The topic does not have one of the requested columns.
         OffsetOutOfRange: Part of the range was deleted or has not been written yet.
         ConfigError: A position or a setting is invalid.
+        RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
     """
     if not ray.is_initialized():
         ray.init()  # Ray Data's own read functions do the same.
@@ -121,8 +141,12 @@ def read_topic(
     else:
         nodes = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
         by_node = assign_nodes(intervals, replica_nodes(info.partitions, brokers, nodes), nodes)
+    has_gaps = any(interval.records[-1] < interval.offsets[-1] - interval.offsets[0] for interval in intervals)
+    may_change = has_gaps or on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", "")
+    journal = _get_journal() if may_change and intervals else None
+    task_options = _ReadOptions(connection, on_missing, layout.metadata_columns, journal)
     sources = {
-        node: TopicDatasource(offsets, assigned, connection, layout.metadata_columns, schema, column_bytes, on_missing)
+        node: TopicDatasource(offsets, assigned, schema, column_bytes, task_options)
         for node, assigned in by_node.items()
     }
     return _create_dataset(sources, override_num_blocks, concurrency, ray_options)
@@ -299,17 +323,32 @@ def split_intervals(intervals: Sequence[MeasuredInterval], count: int) -> list[S
     return [*splits, current] if current.records else splits
 
 
+@dataclass(frozen=True)
+class _ReadOptions:
+    """The options that all tasks of one `read_topic` call share.
+
+    Attributes:
+        connection: The settings of the tasks' consumers.
+        on_missing: What to do if retention deletes part of the range.
+        metadata_columns: The names of the topic's metadata columns.
+        journal: The actor from `_get_journal`, or None if every offset must have a record.
+    """
+
+    connection: ConnectionSettings
+    on_missing: OnMissing
+    metadata_columns: MetadataColumns
+    journal: Any
+
+
 class TopicDatasource(Datasource):  # type: ignore[misc]
     """The part of a range that is assigned to one node.
 
     Args:
         offsets: The whole range.
         intervals: The intervals that this datasource reads.
-        connection: The settings of the tasks' consumers.
-        metadata_columns: The names of the topic's metadata columns.
         schema: The schema of the blocks.
         column_bytes: The average number of bytes that a record takes in each column.
-        on_missing: What to do if retention deletes part of the range.
+        options: The options of the tasks.
 
     Attributes:
         records: The number of records when the range was measured.
@@ -319,20 +358,16 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         self,
         offsets: TopicRange,
         intervals: Sequence[MeasuredInterval],
-        connection: ConnectionSettings,
-        metadata_columns: MetadataColumns,
         schema: pa.Schema,
         column_bytes: Mapping[str, float],
-        on_missing: OnMissing,
+        options: _ReadOptions,
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._offsets = offsets
         self._intervals = intervals
-        self._connection = connection
-        self._metadata_columns = metadata_columns
         self._schema = schema
         self._column_bytes = column_bytes
-        self._on_missing = on_missing
+        self._options = options
         # Ray Data's projection pushdown sets this attribute. It maps each selected column to its name in the blocks.
         self._projection_map: dict[str, str] | None = None
         self.records = sum(int(interval.records[-1]) for interval in intervals)
@@ -354,16 +389,7 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
         # An empty dataset needs one task, from which Ray Data takes the schema.
         for split in split_intervals(self._intervals, parallelism) or [Split([], 0, 0)]:
             offsets = self._offsets.part(split.slices)
-            reader = _SplitReader(
-                offsets,
-                split.records,
-                self._connection,
-                self._metadata_columns,
-                list(columns),
-                schema,
-                self._on_missing,
-                table_rows,
-            )
+            reader = _SplitReader(offsets, split.records, list(columns), schema, table_rows, self._options)
             metadata = BlockMetadata(
                 num_rows=split.records,
                 size_bytes=self._size_of(split.records),
@@ -393,35 +419,130 @@ class _SplitReader:
         columns: The columns to read from the topic.
         schema: The schema of the output, in which the columns may have other names.
         table_rows: The number of rows in each table.
+        task_id: An id that is the same in all attempts of the task. Each execution of a dataset has new tasks.
     """
 
     offsets: TopicRange
     records: int
-    connection: ConnectionSettings
-    metadata_columns: MetadataColumns
     columns: list[str]
     schema: pa.Schema
-    on_missing: OnMissing
     table_rows: int
+    options: _ReadOptions
+    task_id: bytes = field(default_factory=lambda: uuid.uuid4().bytes)
 
     def read(self) -> Iterator[pa.Table]:
+        try:
+            yield from self._read_tables()
+        except Exception as error:
+            if _is_first_attempt():
+                raise
+            log.error("Failed to retry the read of %r: %s", self.offsets, error)
+            raise _RetryFailed(error) from error
+
+    def _read_tables(self) -> Iterator[pa.Table]:
         if not self.records:
             yield pa.Table.from_batches([], self.schema)
-        elif not self.columns:
+            return
+        if not self.columns:
             yield pa.table({_STUB_COLUMN: pa.nulls(self.records)})
-        else:
-            with closing(RangeReader(self.connection, self.on_missing)) as reader:
-                for table in rebatch(
-                    reader.read(self.offsets, self.columns), self.table_rows, self.metadata_columns.computed
-                ):
-                    yield table.rename_columns(self.schema.names)
+            return
+        names = self.options.metadata_columns
+        columns = [*self.columns, *(name for name in (names.partition, names.offset) if name not in self.columns)]
+        with closing(RangeReader(self.options.connection, self.options.on_missing)) as reader:
+            tables = reader.read(self.offsets, columns)
+            if self.options.journal is None:
+                checked = rebatch(self._require_all_offsets(tables), self.table_rows, names.computed)
+            else:
+                checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
+            for table in checked:
+                yield table.select(self.columns).rename_columns(self.schema.names)
+
+    def _require_all_offsets(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
+        """Yields the tables of a `RangeReader`, and raises `RangeChanged` at the first offset without a record."""
+        names = self.options.metadata_columns
+        for partition, start, end in self.offsets:
+            while start < end:
+                table = next(tables, None)
+                if table is None or table[names.partition][0].as_py() != partition:
+                    raise self._range_changed()
+                start += table.num_rows
+                if start > end or table[names.offset][-1].as_py() != start - 1:
+                    raise self._range_changed()
+                yield table
+
+    def _require_earlier_result(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
+        """Yields the tables, and raises `RangeChanged` before one that differs from an earlier attempt's."""
+        names = self.options.metadata_columns
+        # The final None represents the end, so an attempt also fails if it has more or fewer tables than another.
+        for index, table in enumerate(chain(tables, [None])):
+            digest = hashlib.blake2b(digest_size=8)
+            if table is not None:
+                digest.update(table[names.partition].to_numpy())
+                digest.update(table[names.offset].to_numpy())
+            if not ray.get(self.options.journal.record.remote(self.task_id, index, digest.digest())):
+                raise self._range_changed()
+            if table is not None:
+                yield table
+
+    def _range_changed(self) -> RangeChanged:
+        return RangeChanged(
+            f"Compaction or retention removed records from {self.offsets!r} while it was being read, so a retry of the "
+            "read task cannot repeat its rows. Call read_topic again. To prevent this, raise the topic's "
+            "min.compaction.lag.ms or retention.ms for the duration of the job."
+        )
+
+
+class _RetryFailed(BaseException):
+    """Carries the error of a retried task to the driver, where it is unpickled as that error.
+
+    Ray stores an `Exception` as the task's next output. If an earlier attempt has already delivered that output, Ray
+    discards the error, and the dataset ends early without one. Any other `BaseException` fails the task as a whole.
+    This does not work if Ray Data has fused the read with an asynchronous function, so the task also logs the error.
+    """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, (self.args, 0)
+
+
+def _is_first_attempt() -> bool:
+    """Ray has no public function for this. If the private one is missing, the safe answer is False."""
+    core_worker = getattr(ray.get_runtime_context().worker, "core_worker", None)
+    attempt_number = getattr(core_worker, "get_current_task_attempt_number", None)
+    return attempt_number is not None and attempt_number() == 0
+
+
+def _get_journal() -> Any:
+    """Returns the actor that compares the attempts of read tasks.
+
+    The datasets of a process share one actor, and Ray stops it when all of them have been released.
+    """
+
+    # Ray pickles a local class by value, so the actor's process does not have to import Ray Data.
+    class ReadJournal:
+        def __init__(self) -> None:
+            self._digests: dict[bytes, list[bytes]] = {}
+
+        def record(self, task_id: bytes, index: int, digest: bytes) -> bool:
+            """Stores the digest of a task's table. Returns False if an earlier attempt has stored another one."""
+            digests = self._digests.setdefault(task_id, [])
+            if index == len(digests):
+                digests.append(digest)
+            return digests[index] == digest
+
+    context = ray.get_runtime_context()
+    node_id, job_id = context.get_node_id(), context.get_job_id()
+    journal = _journals.get((node_id, job_id))
+    if journal is None:
+        # The actor ends with this process anyway. On the same node, it does not depend on any other node.
+        actor_class = ray.remote(num_cpus=0, label_selector={"ray.io/node-id": node_id})(ReadJournal)
+        journal = _journals[node_id, job_id] = actor_class.remote()
+    return journal
 
 
 def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) -> Iterator[pa.Table]:
     """Yields tables of exactly `rows` rows, and a last one that may be shorter. It does not copy stored columns.
 
-    When Ray retries a task, it keeps the blocks that it already has and takes only the later ones from the new attempt.
-    Ray Data forms blocks by the sizes of the tables, so those sizes must not depend on the timing of the fetches.
+    Ray Data forms blocks by the sizes of the tables, so those sizes must be the same in every attempt of a task.
     """
     buffered: list[pa.Table] = []
     count = 0

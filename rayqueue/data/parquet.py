@@ -14,6 +14,7 @@ key `rayqueue`, with its offsets, the topic's id and the topic's number of parti
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import json
 import logging
 import os
@@ -25,7 +26,9 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from fnmatch import fnmatchcase
 from functools import partial
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
@@ -38,11 +41,11 @@ from rayqueue.client.accumulator import ProducerTopic
 from rayqueue.client.arguments import positive_int
 from rayqueue.client.tables import TopicLayout
 from rayqueue.config.clients import ProducerConfig
-from rayqueue.data.connection import connect
+from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, resolve_range
+from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, fetch_watermarks, resolve_range
 from rayqueue.data.writer import RowsWritten, RowWriter, WriteTarget, named_producer_id
-from rayqueue.errors import ArchiveMismatch, ConfigError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.errors import ArchiveMismatch, ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.storage.files import OsFiles
 
@@ -64,6 +67,11 @@ _LOAD_TABLE_BYTES = 4 << 20
 # The rows are also limited, because repeated values take almost no space in a file but their full size in a table.
 _LOAD_TABLE_ROWS = 1 << 16
 _FOOTER_THREADS = 16
+# The end of a file contains the footer, with the sizes and statistics of all columns.
+_FINGERPRINT_BYTES = 64 << 10
+_PARQUET_MAGIC = b"PAR1"
+# These files have the Parquet format, but only repeat the footers of other files.
+_SUMMARY_FILES = ("_metadata", "_common_metadata")
 
 
 # Archiving
@@ -75,7 +83,7 @@ class TopicArchive(NamedTuple):
     Attributes:
         files: The names of the files that this call wrote, sorted by partition and offset.
         records: The number of records in those files.
-        archived: All offsets that the directory now contains, including those from earlier calls.
+        archived: All offsets that the directory now covers, including those from earlier calls.
     """
 
     files: list[str]
@@ -109,14 +117,15 @@ def to_parquet(
         max_bytes: The approximate maximum size of a file, in bytes.
         compression: The compression codec, as in `pyarrow.parquet.ParquetWriter`.
         threads: The number of partitions to write concurrently. Each thread uses about 100 MB of memory.
-        on_missing: What to do if retention deletes records before they are read. `"error"` raises `OffsetOutOfRange`,
-            and `"earliest"` skips them.
+        on_missing: What to do if retention deletes records before they are read, during this call or since the previous
+            one. `"error"` raises `OffsetOutOfRange`. `"earliest"` skips them and logs a warning, and later calls treat
+            their offsets as archived.
         filesystem: The file system of `path`. By default it is inferred from the path.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
         ArchiveMismatch: The directory contains other files, or the archive of an earlier topic with the same name.
-        OffsetOutOfRange: Retention deleted records before they were read.
+        OffsetOutOfRange: Retention deleted records before they were read, or the log ends before the archive does.
         SchemaMismatch: Parquet does not support the type of a column.
         ConfigError: An argument is invalid.
         OSError: The directory cannot be written.
@@ -128,9 +137,10 @@ def to_parquet(
     )
     with connect(settings) as (client, connection):
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-    archive = _Archive(*_resolve_path(path, filesystem), info)
-    archived = archive.offsets()
-    _warn_about_gaps(offsets, archived)
+        archive = _Archive(*_resolve_path(path, filesystem), info)
+        archived = archive.offsets()
+        if not isinstance(source, TopicRange):
+            offsets = offsets.part([*offsets, *_deleted_since(archived, client)])
     files = _run_concurrently(
         partial(_archive_partition, archive, offsets, options),
         list((offsets - archived).intervals),
@@ -140,18 +150,19 @@ def to_parquet(
     return TopicArchive([name for name, _ in files], sum(records for _, records in files), archive.offsets())
 
 
-def _warn_about_gaps(wanted: TopicRange, held: TopicRange) -> None:
-    for partition, intervals in wanted.intervals.items():
-        before = held.intervals.get(partition)
-        if before and before[-1][1] < intervals[0][0]:
-            log.warning(
-                "The archive of %s-%d lacks offsets %d to %d, which may have been deleted. Run to_parquet more often "
-                "than the retention period.",
-                wanted.topic,
-                partition,
-                before[-1][1],
-                intervals[0][0] - 1,
+def _deleted_since(archived: TopicRange, client: MetadataClient) -> Iterator[Slice]:
+    """Yields the offsets between the end of the archive and the start of the log. Reading them applies `on_missing`."""
+    watermarks = client.run(fetch_watermarks(client.metadata, archived.topic, list(archived.intervals)))
+    for partition, (low, high) in watermarks.items():
+        end = archived.intervals[partition][-1][1]
+        if end > high:
+            raise OffsetOutOfRange(
+                f"The archive of {archived.topic}-{partition} ends at offset {end}, but the log ends at {high}. "
+                "Records may have been lost in an unclean leader election. Use a new directory, because this one would "
+                "omit the records that reuse their offsets."
             )
+        if end < low:
+            yield Slice(partition, end, low)
 
 
 class _FileOptions(NamedTuple):
@@ -249,7 +260,7 @@ class _Archive:
 
     def _files(self) -> Iterator[Slice]:
         for info in self._list():
-            if info.base_name.startswith(".") or not info.base_name.endswith(".parquet"):
+            if _is_hidden(info.base_name) or not info.base_name.endswith(".parquet"):
                 continue
             match = _ARCHIVE_FILE_NAME.fullmatch(info.base_name)
             if match is None or match["topic"] != self.layout.topic:
@@ -366,6 +377,7 @@ def from_parquet(
     topic: str,
     key_column: str | None = None,
     *,
+    ignore: str | Sequence[str] = (),
     load_id: str = "",
     threads: int = 2,
     producer_config: Mapping[str, Any] | None = None,
@@ -378,6 +390,9 @@ def from_parquet(
     keys, headers and timestamps. They get new offsets. Other Parquet files are read in the order of their names, and
     their rows are partitioned by key. A column may come from the path, as in `day=2026-01-31/part-0.parquet`.
 
+    Every file in a directory must be a Parquet file, whatever its extension. The exceptions are hidden files that
+    contain no rows, such as `_SUCCESS` and `.part-0.crc`, and the files that you list in `ignore`.
+
     You can repeat an interrupted call without creating duplicates, within `producer.id.expiration.ms` (one day by
     default). Until the load is complete, do not change the files, the number of partitions or the partitioner. You may
     add files.
@@ -386,6 +401,8 @@ def from_parquet(
         path: A file, a directory to read recursively, or a URI such as `s3://bucket/directory`.
         topic: The name of the topic. The files must have the columns that `Producer.produce_batch` expects.
         key_column: For an untyped topic, the column to use as the key instead of `key`.
+        ignore: Glob patterns for files and directories to omit, such as `["*.md", "_temporary"]`. A pattern matches a
+            name, or a path relative to `path`.
         load_id: The scope of deduplication. Use a different id to write the same rows again.
         threads: The number of partitions of an archive to write concurrently.
         producer_config: Settings for the producers, such as `{"compression.type": "zstd"}`.
@@ -395,8 +412,9 @@ def from_parquet(
     Raises:
         UnknownTopicOrPartition: The topic does not exist, or has fewer partitions than the archive.
         SchemaMismatch: A file's columns do not match the topic. No row was written.
-        ArchiveMismatch: A file is not in Parquet format, or the files overlap or belong to several topics. It is also
-            raised if the topic is compacted and its number of partitions differs from the archive's.
+        ArchiveMismatch: A file is not in Parquet format, a Parquet file is hidden, or the files overlap or belong to
+            several topics. It is also raised if the topic is compacted and its number of partitions differs from the
+            archive's. No row was written.
         OSError: The path does not exist or cannot be read.
     """
     with connect(settings) as (client, connection):
@@ -404,8 +422,9 @@ def from_parquet(
     target = WriteTarget.of(info, connection, key_column, producer_config)
     producer_topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
     filesystem, base = _resolve_path(path, filesystem)
+    paths = _list_files(filesystem, base, [ignore] if isinstance(ignore, str) else ignore)
     with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
-        files = list(pool.map(partial(_inspect_file, filesystem, producer_topic), _list_files(filesystem, base)))
+        files = list(pool.map(partial(_inspect_file, filesystem, producer_topic), paths))
     _check_schemas(files, producer_topic, key_column)
     sequences = _order_files(files, target)
     _check_partition_count(files, producer_topic)
@@ -430,8 +449,8 @@ def from_parquet(
             yield written
 
     results = _run_concurrently(load, sequences, partial(RowWriter, target), threads)
-    paths = [file.path for sequence in sequences for file in sequence]
-    return TopicLoad(paths, sum(result.rows for result in results), sum(result.deleted for result in results))
+    loaded = [file.path for sequence in sequences for file in sequence]
+    return TopicLoad(loaded, sum(result.rows for result in results), sum(result.deleted for result in results))
 
 
 @dataclass(frozen=True)
@@ -461,21 +480,50 @@ class _InputFile:
         return None if self.archive is None else self.archive["partition"]
 
 
-def _list_files(filesystem: fs.FileSystem, base: str) -> list[fs.FileInfo]:
-    info = filesystem.get_file_info(base)
-    if info.type == fs.FileType.NotFound:
+def _list_files(filesystem: fs.FileSystem, base: str, ignore: Sequence[str]) -> list[fs.FileInfo]:
+    """Returns the files to load, sorted by path. It omits only ignored files and hidden files without rows."""
+    root = filesystem.get_file_info(base)
+    if root.type == fs.FileType.NotFound:
         raise FileNotFoundError(f"{base} does not exist.")
-    if info.type != fs.FileType.Directory:
-        return [info]
-    files = [
-        info
-        for info in filesystem.get_file_info(fs.FileSelector(base, recursive=True))
-        if info.is_file and info.path.endswith(".parquet")
-        if not any(part.startswith((".", "_")) for part in info.path[len(base) :].split("/"))
-    ]
+    if root.type != fs.FileType.Directory:
+        return [root]
+    entries = filesystem.get_file_info(fs.FileSelector(base, recursive=True))
+    if isinstance(filesystem, fs.LocalFileSystem):  # Arrow does not list broken symbolic links.
+        directories = [Path(info.path) for info in (root, *entries) if info.type == fs.FileType.Directory]
+        broken = [path for directory in directories for path in directory.iterdir() if not path.exists()]
+        entries += [fs.FileInfo(str(path), fs.FileType.File) for path in broken if path.is_symlink()]
+    files = []
+    for info in sorted(entries, key=lambda info: info.path):
+        relative_path = info.path.removeprefix(root.path).lstrip("/")
+        parts = relative_path.split("/")
+        if not info.is_file or any(
+            fnmatchcase(name, pattern) for name in (relative_path, *parts) for pattern in ignore
+        ):
+            continue
+        hidden = next(filter(_is_hidden, parts), None)
+        if hidden is None:
+            files.append(info)
+        elif _has_parquet_rows(filesystem, info):
+            raise ArchiveMismatch(
+                f"{info.path} is a Parquet file, but the name {hidden!r} marks it as hidden or temporary. To omit it, "
+                f"pass ignore=[{hidden!r}]. To load it, pass its path to from_parquet."
+            )
     if not files:
         raise FileNotFoundError(f"{base} contains no Parquet files.")
-    return sorted(files, key=lambda info: info.path)
+    return files
+
+
+def _is_hidden(name: str) -> bool:
+    """Applies the convention of Hadoop and Spark, except to partition directories and to the files of an archive."""
+    return name.startswith((".", "_")) and "=" not in name and not _ARCHIVE_FILE_NAME.fullmatch(name)
+
+
+def _has_parquet_rows(filesystem: fs.FileSystem, info: fs.FileInfo) -> bool:
+    """Returns whether a hidden file is Parquet data, unlike markers, checksums, summaries and our own drafts."""
+    if not info.size or info.base_name in _SUMMARY_FILES or info.base_name.endswith(_DRAFT_SUFFIX):
+        return False
+    with filesystem.open_input_file(info.path) as file:
+        return bool(file.read(len(_PARQUET_MAGIC)) == _PARQUET_MAGIC)
 
 
 def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.FileInfo) -> _InputFile:
@@ -483,14 +531,21 @@ def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.File
         try:
             parquet = pq.ParquetFile(file)
         except pa.ArrowInvalid as error:
-            raise ArchiveMismatch(f"{info.path} is not a Parquet file: {error}") from error
+            raise ArchiveMismatch(
+                f"{info.path} is not a Parquet file ({error}). Remove it, or pass ignore=[{info.base_name!r}]."
+            ) from error
         footer, schema = parquet.metadata, parquet.schema_arrow
+        # A file can be replaced without a change of its size or time, and a derived file can keep the archive metadata.
+        tail = file.read_at(_FINGERPRINT_BYTES, max(0, file.size() - _FINGERPRINT_BYTES))
+        fingerprint = hashlib.blake2b(tail, digest_size=16).hexdigest()
     archive = _archive_metadata(footer)
     if archive is None:
         # The identity contains the whole path, because many jobs use the same file names in every directory.
-        identity = f"file {info.path} {info.size} {info.mtime_ns}"
+        identity = f"file {info.path} {info.size} {info.mtime_ns} {fingerprint}"
     else:
-        identity = "archive {topic_id} {partition} {start} {end} {records}".format(**archive)
+        identity = "archive {topic_id} {partition} {start} {end} {fingerprint}".format(
+            **archive, fingerprint=fingerprint
+        )
     size = sum(footer.row_group(index).total_byte_size for index in range(footer.num_row_groups))
     table_rows = min(_LOAD_TABLE_ROWS, max(1, _LOAD_TABLE_BYTES * footer.num_rows // max(1, size)))
     path_columns = _parse_path_columns(info.path, [field for field in topic.schema if field.name not in schema.names])
@@ -546,8 +601,11 @@ def _order_files(files: Sequence[_InputFile], target: WriteTarget) -> list[list[
             )
         sequence = sequences.setdefault(file.partition, [])
         previous = sequence[-1] if sequence else None
-        if previous and previous.archive and file.archive and previous.archive["end"] > file.archive["start"]:
-            raise ArchiveMismatch(f"{previous.path} and {file.path} contain the same records. Remove one of them.")
+        if previous and previous.archive and file.archive:
+            if previous.archive["end"] > file.archive["start"]:
+                raise ArchiveMismatch(f"{previous.path} and {file.path} contain the same records. Remove one of them.")
+            if previous.archive["end"] < file.archive["start"]:
+                log.warning("The archive lacks the offsets between %s and %s.", previous.path, file.path)
         sequence.append(file)
     return list(sequences.values())
 

@@ -34,6 +34,8 @@ class RangeReader(Consumer):
         # An automatic reset could move the position out of the range, or into a new topic with the same name.
         super().__init__(dict(settings), auto_offset_reset="none")
         self._on_missing = on_missing
+        # The log start of each partition at which the reader has last skipped records.
+        self._skipped_to: dict[int, int] = {}
 
     def read(
         self, offsets: TopicRange, columns: Sequence[str] | None = None, max_records: int | None = None
@@ -117,7 +119,10 @@ class RangeReader(Consumer):
                 "Still waiting to read %s-%d at offset %d: %s", partition.topic, partition.partition, position, error
             )
             return position
-        # The reader returns the records that exist before it reports a log that ends too early.
-        if not watermarks.low <= position < watermarks.high:
+        # The reader warns once for each deletion, even if it affects many intervals. It returns the records that exist
+        # before it reports a log that ends too early.
+        is_new_deletion = position < watermarks.low and watermarks.low != self._skipped_to.get(partition.partition)
+        if is_new_deletion or position >= watermarks.high:
             check_available(partition.topic, Slice(partition.partition, position, end), watermarks, self._on_missing)
+            self._skipped_to[partition.partition] = watermarks.low
         return max(position, watermarks.low)

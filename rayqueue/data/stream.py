@@ -85,7 +85,7 @@ def stream_topic(
             no wait between them.
         auto_offset_reset: Where to start in partitions without a committed offset.
         on_missing: What to do if retention deletes unread records. `"error"` raises `OffsetOutOfRange`, and
-            `"earliest"` skips them.
+            `"earliest"` skips them and logs a warning.
         override_num_blocks: The number of read tasks for each dataset.
         concurrency: The maximum number of concurrent read tasks.
         ray_remote_args: Options for the read tasks.
@@ -349,6 +349,7 @@ class RangeConsumer(Consumer):
         self._starting: set[TopicPartition] = set()
         try:
             self.subscribe(topic, on_assign=RangeConsumer._on_assign)
+            self._topic_id = self._run(None, self._core.metadata.topic, topic).topic_id
             if self._has_end:
                 self._driver.run(self._core.set_ends("latest", self._planner))
         except BaseException:
@@ -372,7 +373,9 @@ class RangeConsumer(Consumer):
         while not self._stopped:
             self._wait_for_change(timeout)
             timeout = 0.0
-            if self._topic not in self._core.metadata.topics:
+            # The group would continue with a new topic of the same name, and omit the unread records of the old one.
+            info = self._core.metadata.topics.get(self._topic)
+            if info is None or info.topic_id != self._topic_id:
                 raise UnknownTopicOrPartition(f"Topic {self._topic!r} was deleted.")
             if self._starting:
                 self._start_partitions()
@@ -441,8 +444,9 @@ class RangeConsumer(Consumer):
         intervals = self._planner.next_dataset(self._pending(), _now_ms())
         if not intervals:
             return None
-        topic_id = self._core.subscriptions.select(None)[0].topic_id
-        dataset = TopicRange(self._topic, {partition: [pair] for partition, pair in intervals.items()}, topic_id.hex())
+        dataset = TopicRange(
+            self._topic, {partition: [pair] for partition, pair in intervals.items()}, self._topic_id.hex()
+        )
         starts = [
             TopicPartition(self._topic, partition, start, str(StartedDataset(dataset.digest, len(intervals), end)))
             for partition, start, end in dataset
@@ -467,13 +471,13 @@ class RangeConsumer(Consumer):
             low, high = watermarks[state.partition]
             state.high_watermark = max(state.high_watermark, high)
             if not low <= position <= high:
-                missing = OffsetOutOfRange(
-                    f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, which has offsets "
-                    f"{low} to {high - 1}. Pass on_missing='earliest' to read the remaining records."
+                problem = (
+                    f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, whose log starts "
+                    f"at {low} and ends at {high}"
                 )
                 if self._on_missing == "error":
-                    raise missing
-                log.warning("%s", missing)
+                    raise OffsetOutOfRange(f"{problem}. Pass on_missing='earliest' to read the remaining records.")
+                log.warning("%s. The stream continues at the start of the log.", problem)
                 self.seek(state.key, low)
 
     def _commit(self, offsets: list[TopicPartition]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
@@ -18,6 +19,8 @@ from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartiti
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import TopicPartition
+
+log = logging.getLogger("rayqueue.data")
 
 # A start offset (inclusive) and an end offset (exclusive).
 Interval = tuple[int, int]
@@ -231,7 +234,7 @@ def topic_range(
             partitions that are not listed end at `"latest"`.
         group_id: The consumer group that `"committed"` refers to.
         on_missing: What to do if retention has deleted the start. `"error"` raises `OffsetOutOfRange`, and `"earliest"`
-            starts at the first available record.
+            logs a warning and starts at the first available record.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
@@ -259,7 +262,8 @@ def resolve_range(
         if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
             raise ConfigError("A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id.")
         check_topic_id(source, info.topic_id)
-        return info, source
+        # With the id, a reader also notices if the topic is recreated later.
+        return info, TopicRange(source.topic, source.intervals, info.topic_id.hex())
 
     starts, ends = _positions_by_partition(info, start_offset), _positions_by_partition(info, end_offset)
     if isinstance(end_offset, Mapping) and (without_start := ends.keys() - starts.keys()):
@@ -369,7 +373,7 @@ def check_on_missing(on_missing: Any) -> None:
 
 
 def check_available(topic: str, requested: Slice, watermarks: Watermarks, on_missing: OnMissing) -> None:
-    """Checks that a partition still has the requested offsets.
+    """Checks that a partition still has the requested offsets, and logs a warning if the caller may skip some.
 
     Raises:
         OffsetOutOfRange: The log ends before the slice does, or the start was deleted and `on_missing` is "error".
@@ -379,6 +383,14 @@ def check_available(topic: str, requested: Slice, watermarks: Watermarks, on_mis
         raise OffsetOutOfRange(
             f"Offset {start} of {topic}-{partition} was deleted, and the log now starts at {low}. Pass "
             "on_missing='earliest' to read the remaining records."
+        )
+    if start < low:
+        log.warning(
+            "Skipped deleted records of %s-%d from offset %d on. The log now starts at %d.",
+            topic,
+            partition,
+            start,
+            low,
         )
     if high < end:
         raise OffsetOutOfRange(

@@ -17,6 +17,7 @@ rank then reads several shards and takes a part of each batch from each of them.
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
@@ -39,6 +40,8 @@ from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
+
+log = logging.getLogger("rayqueue.data")
 
 BatchFormat = Literal["arrow", "pandas", "numpy", "torch"]
 
@@ -72,9 +75,9 @@ def train_iterator(
 ) -> TrainIterator:
     """Creates a resumable iterator over one training worker's share of a topic range.
 
-    Every rank receives the same number of batches, so collective operations do not hang. To achieve this, each epoch
-    omits a small remainder. The remainder is less than `world_size` records, or 16 times that with `shuffle`. With
-    `drop_last`, it is less than one batch per rank.
+    Every rank receives the same number of batches, so collective operations do not hang. To achieve this, an epoch
+    omits its last records if there are fewer of them than ranks, and logs a warning. A single worker always receives
+    all records. With `drop_last`, an epoch omits up to one batch per rank, without a warning.
 
     Args:
         source: A `TopicRange`, which must be the same on all ranks. A single worker may pass a topic name.
@@ -96,7 +99,7 @@ def train_iterator(
         drop_last: Whether to omit a final batch that is smaller than `batch_size`.
         prefetch: The number of batches to prepare in advance.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
-            `"earliest"` skips the deleted records.
+            `"earliest"` skips the deleted records and logs a warning.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
@@ -120,13 +123,11 @@ def train_iterator(
 
     def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
         slices = shuffle_blocks(remaining, whole, seed, epoch) if shuffle else remaining
-        return TrainingPlan(slices, world_size * shards, batch_size // shards, drop_last)
+        return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last)
 
     def start_prefetcher(plan: TrainingPlan) -> Prefetcher:
         reader = RangeReader(connection, on_missing)
-        tables = _read_batches(
-            reader, offsets, plan, range(rank * shards, (rank + 1) * shards), schema, layout.metadata_columns
-        )
+        tables = _read_batches(reader, offsets, plan, plan.shards_of(rank), schema, layout.metadata_columns)
         batches = map(convert, tables)
         return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)
 
@@ -222,6 +223,12 @@ class TrainIterator:
                 raise
             self._step += 1
             yield batch
+        if not self._plan.drop_last and (omitted := self._remaining()):
+            log.warning(
+                "Epoch %d omitted %r, because there were too few records to give every worker another batch.",
+                self.epoch,
+                omitted,
+            )
         self._seek(self._whole, self._whole, self.epoch + 1)
 
     def state_dict(self) -> dict[str, Any]:
@@ -284,23 +291,36 @@ class TrainingPlan:
 
     Args:
         slices: The offsets that have not been consumed, in the order in which they will be read.
-        shards: The number of shards of all ranks together.
+        ranks: The number of ranks.
+        shards_per_rank: The number of shards that each rank reads.
         batch_size: The number of offsets that each shard contributes to a batch.
         drop_last: Whether to omit incomplete batches.
 
     Attributes:
-        steps: The number of batches in every shard. The offsets that do not fill another step are omitted. There are
-            fewer of them than `shards`, or than `shards * batch_size` with `drop_last`.
+        steps: The number of batches of every rank. None of them is empty. The offsets that remain afterwards are fewer
+            than the ranks, or with `drop_last` fewer than a full batch for every rank.
     """
 
-    def __init__(self, slices: Iterable[Slice], shards: int, batch_size: int, drop_last: bool = False) -> None:
+    def __init__(
+        self, slices: Iterable[Slice], ranks: int, shards_per_rank: int, batch_size: int, drop_last: bool = False
+    ) -> None:
         self._slices = list(slices)
         self._slice_ends = list(accumulate(end - start for _, start, end in self._slices))
-        self._shards = shards
+        self._ranks = ranks
+        self._shards = ranks * shards_per_rank
+        self.drop_last = drop_last
         self._batch_size = batch_size
         # The first `_longer_shards` shards have one more offset than the others.
-        self._shard_length, self._longer_shards = divmod(self._slice_ends[-1] if self._slices else 0, shards)
-        self.steps = self._shard_length // batch_size if drop_last else -(-self._shard_length // batch_size)
+        self._shard_length, self._longer_shards = divmod(self._slice_ends[-1] if self._slices else 0, self._shards)
+        if drop_last:
+            self.steps = self._shard_length // batch_size
+        else:
+            # The additional offsets can form a step of their own if every rank has one of them.
+            self.steps = -(-(self._shard_length + (self._longer_shards >= ranks)) // batch_size)
+
+    def shards_of(self, rank: int) -> range:
+        """Returns the shards of a rank. The ranks take turns, so that the longer shards are spread evenly."""
+        return range(rank, self._shards, self._ranks)
 
     def shard(self, shard: int) -> list[Slice]:
         """Returns the offsets of all batches of a shard, in order."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -134,6 +135,12 @@ class Env:
 def numbers(messages: list[Message]) -> list[int]:
     """Returns the numbers that `Env.fill` wrote into these records."""
     return [int(message.value.rstrip(b".")) for message in messages]
+
+
+def logged_warnings(caplog: Any) -> list[logging.LogRecord]:
+    """Returns the warnings that the data connectors have logged in this process."""
+    names = ("rayqueue.data", "rayqueue.stream")
+    return [record for record in caplog.records if record.name in names and record.levelno == logging.WARNING]
 
 
 def take(consumer: Consumer, count: int) -> list[Message]:

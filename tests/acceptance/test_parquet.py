@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import subprocess
@@ -22,7 +21,7 @@ import rayqueue
 from rayqueue import TopicPartition, TopicRange
 from rayqueue.errors import ArchiveMismatch, ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, Env
+from tests.acceptance.support import TIMEOUT, Env, logged_warnings
 
 TIME = 1_700_000_000_000
 
@@ -48,10 +47,6 @@ def records(env: Env, topic: str) -> pa.Table:
     with env.consumer(topic) as consumer:
         tables = list(consumer.iter_batches(stop_at="latest"))
     return pa.concat_tables(tables).sort_by([("partition", "ascending"), ("offset", "ascending")]).drop(["topic"])
-
-
-def warnings(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
-    return [r for r in caplog.records if r.name.startswith("rayqueue.data") and r.levelno == logging.WARNING]
 
 
 def killed(env: Env, code: str, *arguments: str, progress: Callable[[], int], least: int) -> None:
@@ -211,18 +206,51 @@ def test_directory_of_another_topic_is_rejected(env: Env, tmp_path: Path) -> Non
         archive(env, topic, tmp_path)
 
 
-def test_gap_in_the_archive_is_logged(env: Env, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("log_start", [15, 20])
+def test_records_deleted_between_two_runs_raise_or_are_skipped(
+    env: Env, tmp_path: Path, caplog: pytest.LogCaptureFixture, log_start: int
+) -> None:
+    topic = env.topic()
+    env.fill(topic, 10)
+    archive(env, topic, tmp_path)
+    env.fill(topic, 10)
+    env.admin.delete_records({TopicPartition(topic, 0): log_start})
+    with pytest.raises(OffsetOutOfRange):
+        archive(env, topic, tmp_path)
+    assert archive(env, topic, tmp_path, on_missing="earliest").records == 20 - log_start
+    assert logged_warnings(caplog)
+    env.fill(topic, 3)
+    assert archive(env, topic, tmp_path).records == 3
+    assert load(env, tmp_path, env.topic()).records == 33 - log_start
+
+
+def test_deleted_range_raises(env: Env, tmp_path: Path) -> None:
     topic = env.topic()
     env.fill(topic, 10)
     whole = rayqueue.topic_range(topic, bootstrap_servers=env.servers)
-    archive(env, topic, tmp_path)
-    env.fill(topic, 10)
-    env.admin.delete_records({TopicPartition(topic, 0): 15})
-    assert archive(env, topic, tmp_path).records == 5
-    assert warnings(caplog)
+    env.admin.delete_records({TopicPartition(topic, 0): 5})
     with pytest.raises(OffsetOutOfRange):
-        archive(env, whole, tmp_path / "elsewhere")
-    assert list((tmp_path / "elsewhere").iterdir()) == []
+        archive(env, whole, tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_archive_that_is_ahead_of_the_log_raises(env: Env, tmp_path: Path) -> None:
+    topic = env.topic()
+    env.fill(topic, 10)
+    (name,) = archive(env, topic, tmp_path).files
+    # An unclean election leaves the same state. The next records would get offsets that the archive already has.
+    (tmp_path / name).rename(tmp_path / f"{topic}-0-{0:020}-{15:020}.parquet")
+    with pytest.raises(OffsetOutOfRange):
+        archive(env, topic, tmp_path)
+
+
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize("prefix", ["_t", ".t"])
+def test_topic_whose_name_makes_its_files_hidden(env: Env, tmp_path: Path, prefix: str) -> None:
+    topic = env.topic(prefix=prefix)
+    env.fill(topic, 10)
+    assert [archive(env, topic, tmp_path).records for _ in range(2)] == [10, 0]
+    assert load(env, tmp_path, env.topic()).records == 10
 
 
 def test_on_missing_skips_deleted_records(env: Env, tmp_path: Path) -> None:
@@ -293,6 +321,75 @@ def test_each_file_is_loaded_once(env: Env, tmp_path: Path) -> None:
     assert values == [b"%s%03d" % (letter, number) for letter in (b"a", b"b", b"c") for number in range(100)]
 
 
+def write_file(path: Path, *values: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    pq.write_table(pa.table({"value": values}), path)
+
+
+def loaded_values(env: Env, topic: str) -> list[str]:
+    return sorted(message.value.decode() for message in env.read(topic))
+
+
+def test_parquet_files_are_loaded_whatever_their_names(env: Env, tmp_path: Path) -> None:
+    names = sorted(["a.parquet", "b.parq", "c.PARQUET", "d.parquet.gzip", "e/000000_0", "_source=web/f.parquet"])
+    for name in names:
+        write_file(tmp_path / name, name)
+    for marker in ("_SUCCESS", ".a.parquet.crc", "_committed_1", "_logs/job.txt"):
+        (tmp_path / marker).parent.mkdir(exist_ok=True)
+        (tmp_path / marker).write_text("not data")
+    for summary in ("_metadata", "_common_metadata"):
+        pq.read_metadata(tmp_path / "a.parquet").write_metadata_file(tmp_path / summary)
+    write_file(tmp_path / ".unpublished.draft", "draft")
+    topic = env.topic()
+    assert len(load(env, tmp_path, topic).files) == len(names)
+    assert loaded_values(env, topic) == names
+
+
+@pytest.mark.parametrize("name", ["_b.parquet", ".b.parquet", "_temporary/0/b.parquet", "sub/b.csv", "empty", "link"])
+def test_other_files_raise_unless_they_are_ignored(env: Env, tmp_path: Path, name: str) -> None:
+    write_file(tmp_path / "a.parquet", "a")
+    write_file(tmp_path / name, "b")
+    if name == "link":
+        (tmp_path / name).unlink()
+        (tmp_path / name).symlink_to(tmp_path / "nowhere")
+    elif not name.endswith(".parquet"):
+        (tmp_path / name).write_text("" if name == "empty" else "value\nb\n")
+    topic = env.topic()
+    with pytest.raises(FileNotFoundError if name == "link" else ArchiveMismatch):
+        load(env, tmp_path, topic)
+    assert loaded_values(env, topic) == []
+    load(env, tmp_path, topic, ignore=["_temporary", "*b.*", "empty", "link"])
+    assert loaded_values(env, topic) == ["a"]
+
+
+def test_replaced_file_with_the_same_size_and_time_is_loaded(env: Env, tmp_path: Path) -> None:
+    topic = env.topic()
+    for value in "ab":
+        write_file(tmp_path / "part.parquet", value)
+        os.utime(tmp_path / "part.parquet", (0, 0))
+        load(env, tmp_path, topic)
+    assert loaded_values(env, topic) == ["a", "b"]
+
+
+def test_files_derived_from_one_archive_file_are_all_loaded(env: Env, tmp_path: Path) -> None:
+    topic, copy = env.topic(), env.topic()
+    env.fill(topic, 4)
+    (name,) = archive(env, topic, tmp_path).files
+    table = pq.read_table(tmp_path / name).replace_schema_metadata(pq.read_metadata(tmp_path / name).metadata)
+    for start in (0, 2):
+        pq.write_table(table.slice(start, 2), tmp_path / "half.parquet")
+        load(env, tmp_path / "half.parquet", copy)
+    assert env.read_numbers(copy) == [0, 1, 2, 3]
+
+
+def test_missing_archive_file_is_logged(env: Env, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    topic = env.topic()
+    env.fill(topic, 30)
+    (tmp_path / archive(env, topic, tmp_path, max_records=10).files[1]).unlink()
+    assert load(env, tmp_path, env.topic()).records == 20
+    assert logged_warnings(caplog)
+
+
 def test_hive_partition_columns(env: Env, tmp_path: Path) -> None:
     schema = pa.schema([("n", pa.int64()), ("day", pa.date32()), ("shop", pa.string())])
     topic, rows = env.topic(schema=schema), pa.table({"n": [1, 2]})
@@ -328,7 +425,7 @@ def test_deleted_records_are_reloaded_only_with_a_new_load_id(
     assert load(env, tmp_path, copy)[1:] == (100, 0) == load(env, tmp_path, copy)[1:]
     env.admin.delete_records({TopicPartition(copy, 0): -1})
     assert load(env, tmp_path, copy)[1:] == (100, 100)
-    assert warnings(caplog)
+    assert logged_warnings(caplog)
     for _ in range(2):
         assert load(env, tmp_path, copy, load_id="again")[1:] == (100, 0)
     assert records(env, copy)["value"].equals(records(env, topic)["value"])
@@ -363,7 +460,7 @@ def test_restore_into_a_different_partition_count(
     env.fill(topic, 3, key=key)
     archive(env, topic, tmp_path)
     assert load(env, tmp_path, env.topic(partitions=3)).records == 3
-    assert bool(warnings(caplog)) == bool(key)
+    assert bool(logged_warnings(caplog)) == bool(key)
     if key:
         compact = {"cleanup.policy": "compact"}
         assert load(env, tmp_path, env.topic(partitions=2, config=compact)).records == 3

@@ -6,7 +6,9 @@ import logging
 import os
 import pickle
 import signal
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +19,9 @@ import ray.data
 
 import rayqueue
 from rayqueue import TopicPartition
-from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import Env
+from rayqueue.errors import ConfigError, OffsetOutOfRange, RangeChanged, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import TIMEOUT, Env
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -30,6 +32,14 @@ SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 def quiet(ray_connection: None) -> None:
     ray.data.DataContext.get_current().enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.CRITICAL)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    with InProcessCluster(
+        tmp_path_factory.mktemp("cluster"), config={"log.retention.check.interval.ms": 50}
+    ) as cluster:
+        yield cluster
 
 
 def read(env: Env, topic: Any, *positions: Any, **options: Any) -> ray.data.Dataset:
@@ -205,8 +215,97 @@ def test_killed_workers_cause_no_loss_or_duplicates(
             os.kill(os.getpid(), signal.SIGKILL)
         return {"partition": batch["partition"], "offset": batch["offset"]}
 
-    dataset = read(env, filled, override_num_blocks=3, mapped_reads=mapped).map_batches(fragile, batch_size=50)
+    dataset = read(env, filled, override_num_blocks=3, mapped_reads=mapped).map_batches(fragile, batch_size=None)
     blocks = dataset.materialize()
     assert sorted((row["partition"], row["offset"]) for row in blocks.take_all()) == EVERYTHING
     assert blocks.num_blocks() > 10
     assert len(list(tmp_path.iterdir())) >= 3
+
+
+# Records that are removed between two attempts of a task
+
+COMPACTION_PAUSED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0, "min.compaction.lag.ms": 10**9}
+
+
+def create_updated_topic(env: Env, config: dict[str, Any]) -> str:
+    """Returns a topic with 400 records. Compaction removes the first 50, and no others."""
+    topic = env.topic(config={"segment.bytes": 4096, **config})
+    for start in range(0, 400, 50):
+        keys = [b"%d" % (number if start else number + 50) for number in range(start, start + 50)]
+        env.write_table(topic, pa.table({"key": keys, "value": [bytes(100)] * 50}))
+    return topic
+
+
+def remove_first_records(servers: str, topic: str, how: str) -> None:
+    with rayqueue.AdminClient(bootstrap_servers=servers) as admin:
+        if how == "retention":
+            admin.delete_records({(topic, 0): 50})
+        else:
+            admin.alter_topic_config(topic, {"cleanup.policy": "compact", "min.compaction.lag.ms": 0})
+
+    def first_offset() -> int:
+        with rayqueue.Consumer(topic, bootstrap_servers=servers, auto_offset_reset="earliest") as consumer:
+            return consumer.poll(TIMEOUT).offset
+
+    wait_until(lambda: first_offset() == 50, TIMEOUT)
+
+
+def fail_once(dataset: ray.data.Dataset, marker: Path, before: Callable[[], None], kill: bool) -> ray.data.Dataset:
+    """Makes the read task fail once, after it has produced some blocks."""
+
+    def fail(batch: pa.Table) -> pa.Table:
+        if batch["offset"][0].as_py() >= 200 and not marker.exists():
+            marker.touch()
+            before()
+            if kill:
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise ConnectionError("transient")
+        return batch
+
+    # Ray Data runs the function in the read task only if it has no batch size.
+    dataset = dataset.map_batches(fail, batch_size=None, batch_format="pyarrow")
+    dataset.context.target_max_block_size = 1000
+    dataset.context.retried_map_errors = ["transient"]
+    dataset.context.max_map_retries = 1
+    return dataset
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("how", "config", "kill"),
+    [
+        ("retention", {}, True),
+        ("retention", {}, False),
+        ("compaction", COMPACTION_PAUSED, True),
+        ("compaction", {"min.cleanable.dirty.ratio": 0}, True),
+    ],
+    ids=["retention", "retry in the same process", "compaction", "compaction enabled later"],
+)
+def test_retry_after_records_were_removed_raises(
+    env: Env, tmp_path: Path, how: str, config: dict[str, Any], kill: bool
+) -> None:
+    topic, servers = create_updated_topic(env, config), env.servers
+    dataset = read(env, topic, override_num_blocks=1, on_missing="earliest" if how == "retention" else "error")
+    dataset = fail_once(dataset, tmp_path / "failed", partial(remove_first_records, servers, topic, how), kill)
+    with pytest.raises(RangeChanged):
+        dataset.materialize()
+
+
+@pytest.mark.slow
+def test_error_at_the_start_of_a_retry_does_not_truncate_the_dataset(env: Env, tmp_path: Path) -> None:
+    topic = create_updated_topic(env, {})
+    remove = partial(remove_first_records, env.servers, topic, "retention")
+    dataset = fail_once(read(env, topic, override_num_blocks=1), tmp_path / "failed", remove, kill=True)
+    with pytest.raises(OffsetOutOfRange):
+        dataset.materialize()
+
+
+@pytest.mark.slow
+def test_retry_succeeds_if_records_were_removed_before_the_first_attempt(env: Env, tmp_path: Path) -> None:
+    topic = create_updated_topic(env, COMPACTION_PAUSED)
+    dataset = read(env, topic, override_num_blocks=1)
+    assert len(dataset.take_all()) == 400
+    remove_first_records(env.servers, topic, "compaction")
+    result = fail_once(dataset, tmp_path / "failed", lambda: None, kill=True).materialize()
+    assert places(result) == [(0, offset) for offset in range(50, 400)]
+    assert (tmp_path / "failed").exists()

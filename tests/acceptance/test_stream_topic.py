@@ -206,6 +206,56 @@ def test_deleted_topic_ends_the_stream_with_an_error(env: Env, group):
         next(stream)
 
 
+@pytest.mark.parametrize("trigger", [0, "available_now"])
+def test_recreated_topic_ends_the_stream_with_an_error(env: Env, group, trigger):
+    topic = env.topic()
+    env.fill(topic, 10)
+    stream = datasets(open_stream(env, topic, group, trigger, max_records=5, metadata_max_age_ms=100))
+    assert next(stream) == records(1, 0, 5)
+    env.admin.delete_topic(topic)
+    env.admin.create_topic(topic)
+    env.fill(topic, 8)
+    with pytest.raises(errors.UnknownTopicOrPartition):
+        next(stream)
+    assert list(datasets(open_stream(env, topic, group))) == [records(1, 0, 8)]
+
+
+def test_topic_recreated_while_records_wait_for_the_trigger_raises(env: Env, group):
+    topic = env.topic()
+    env.fill(topic, 4)
+    stream = open_stream(env, topic, group, {"records": 5})
+    with ThreadPoolExecutor(1) as executor:
+        first = executor.submit(next, datasets(stream))
+        try:
+            wait_until(lambda: assignment_sizes(env, group) == [1] and env.admin.describe_group(group).lag == 4)
+            env.admin.delete_topic(topic)
+            env.admin.create_topic(topic)
+            env.fill(topic, 5)
+            assert isinstance(first.exception(TIMEOUT), errors.UnknownTopicOrPartition)
+        finally:
+            stream.stop()
+
+
+@pytest.mark.parametrize("auto_offset_reset", ["earliest", "latest"])
+def test_records_deleted_while_a_dataset_is_processed_raise(env: Env, group, auto_offset_reset):
+    topic = env.topic()
+    assert list(open_stream(env, topic, group)) == []
+    env.fill(topic, 20)
+    stream = datasets(open_stream(env, topic, group, 0, max_records=5, auto_offset_reset=auto_offset_reset))
+    assert next(stream) == records(1, 0, 5)
+    env.admin.delete_records({(topic, 0): 20})
+    with pytest.raises(errors.OffsetOutOfRange):
+        next(stream)
+
+
+def test_partitions_added_between_two_runs_are_read_from_their_start(env: Env, group):
+    topic = env.topic()
+    assert list(open_stream(env, topic, group, auto_offset_reset="latest")) == []
+    env.admin.create_partitions(topic, 2)
+    env.fill(topic, 2, partition=1)
+    assert list(datasets(open_stream(env, topic, group, auto_offset_reset="latest"))) == [[(1, 0), (1, 1)]]
+
+
 def test_added_partitions_are_read_from_their_start(env: Env, group):
     topic = env.topic()
     stream = open_stream(env, topic, group, 0, auto_offset_reset="latest", metadata_max_age_ms=300)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import rayqueue
 from rayqueue import TopicPartition, TopicRange, errors
-from tests.acceptance.support import Env, unique_name
+from tests.acceptance.support import Env, logged_warnings, unique_name
 
 START_MS = 1_700_000_000_000
 
@@ -51,13 +51,14 @@ def test_every_kind_of_position(env: Env):
     assert list(resolve(env, topic, "committed", group_id=group)) == [(0, 0, 10), (1, 6, 10)]
 
 
-def test_deleted_start_raises_or_is_skipped(env: Env):
+def test_deleted_start_raises_or_is_skipped(env: Env, caplog):
     topic = env.topic()
     env.fill(topic, 20)
     env.admin.delete_records({(topic, 0): 5})
     with pytest.raises(errors.OffsetOutOfRange):
         resolve(env, topic, 0)
     assert list(resolve(env, topic, 0, on_missing="earliest")) == [(0, 5, 20)]
+    assert logged_warnings(caplog)
 
 
 def test_invalid_positions_are_rejected(env: Env):

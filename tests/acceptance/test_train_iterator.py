@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue import TopicPartition, TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, Env
+from tests.acceptance.support import TIMEOUT, Env, logged_warnings
 
 Place = tuple[int, int]
 
@@ -78,6 +78,32 @@ def test_shuffle_differs_by_epoch_and_is_resumable(env: Env) -> None:
     with batches:
         batches.load_state_dict(state)
         assert [places(batch) for batch in batches] == first[100:]
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize(("count", "world_size"), [(5, 1), (39, 1), (70, 2), (65, 2), (2, 3)])
+def test_epoch_omits_fewer_records_than_there_are_workers_and_warns(
+    env: Env, caplog: pytest.LogCaptureFixture, shuffle: bool, count: int, world_size: int
+) -> None:
+    _, whole = filled(env, count)
+    batches = [list(map(places, worker)) for worker in workers(env, whole, world_size, shuffle=shuffle)]
+    assert len(set(map(len, batches))) == 1
+    assert all(0 < len(batch) <= 32 for worker in batches for batch in worker)
+    seen = [place for worker in batches for batch in worker for place in batch]
+    assert count - world_size < len(set(seen)) == len(seen)
+    assert bool(logged_warnings(caplog)) == (len(seen) < count)
+
+
+def test_range_without_a_topic_id_does_not_continue_in_a_recreated_topic(env: Env) -> None:
+    topic, _ = filled(env, 10)
+    (batches,) = workers(env, TopicRange(topic, {0: [(0, 10)]}), 1, 5)
+    next(iter(batches))
+    batches.close()
+    env.admin.delete_topic(topic)
+    env.admin.create_topic(topic)
+    env.fill(topic, 10)
+    with batches, pytest.raises(UnknownTopicOrPartition):
+        list(batches)
 
 
 def test_epochs_and_early_exit(env: Env) -> None:
@@ -154,7 +180,7 @@ def test_tensors(env: Env) -> None:
         next(iter(batches))
 
 
-def test_iteration_continues_after_an_error(env: Env) -> None:
+def test_iteration_continues_after_an_error(env: Env, caplog: pytest.LogCaptureFixture) -> None:
     topic, whole = filled(env, 100)
     broken = {"now": True}
 
@@ -180,6 +206,7 @@ def test_iteration_continues_after_an_error(env: Env) -> None:
     (batches,) = workers(env, whole, 1, 10, on_missing="earliest")
     with batches:
         assert [len(batch) for batch in batches] == [0, 5, *[10] * 8]
+    assert len(logged_warnings(caplog)) == 1
 
 
 def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:

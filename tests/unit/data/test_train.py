@@ -62,7 +62,7 @@ def test_each_record_is_yielded_once_across_resumes(
     seen: Counter[Record] = Counter()
     remaining = whole
     for shards, batch_size, stop, drop_last in [*runs, (1, 7, 10**9, False)]:
-        plan = TrainingPlan(ordered(remaining, whole, seed), shards, batch_size, drop_last)
+        plan = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
         steps = min(stop, plan.steps)
         for shard in range(shards):
             taken = shard_batches(plan, shard)
@@ -80,11 +80,25 @@ def test_each_record_is_yielded_once_across_resumes(
 def test_resumed_run_has_the_same_batches(
     whole: TopicRange, shards: int, batch_size: int, stop: int, drop_last: bool, seed: int | None
 ) -> None:
-    plan = TrainingPlan(ordered(whole, whole, seed), shards, batch_size, drop_last)
+    plan = TrainingPlan(ordered(whole, whole, seed), shards, 1, batch_size, drop_last)
     steps = min(stop, plan.steps)
     remaining = whole.part(plan.remaining_after(steps))
-    resumed = TrainingPlan(ordered(remaining, whole, seed), shards, batch_size, drop_last)
+    resumed = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
     for shard in range(shards):
+        assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
+
+
+@given(ranges, st.integers(1, 5), st.integers(1, 16), st.integers(1, 4), st.integers(0, 12))
+def test_ranks_with_several_shards_omit_fewer_records_than_there_are_ranks(
+    whole: TopicRange, ranks: int, shards: int, batch_size: int, stop: int
+) -> None:
+    plan = TrainingPlan(whole, ranks, shards, batch_size)
+    for rank, step in itertools.product(range(ranks), range(plan.steps)):
+        assert any(plan.batch(shard, step) for shard in plan.shards_of(rank))
+    assert whole.part(plan.remaining_after(plan.steps)).offsets < ranks
+    steps = min(stop, plan.steps)
+    resumed = TrainingPlan(plan.remaining_after(steps), ranks, shards, batch_size)
+    for shard in range(ranks * shards):
         assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
 
 
@@ -104,7 +118,7 @@ def test_small_range_is_shuffled() -> None:
 
 def test_unshuffled_state_can_be_shuffled() -> None:
     whole = TopicRange("t", {0: [(0, 500)]})
-    remaining = whole.part(TrainingPlan(whole, 16, 2).remaining_after(5))
+    remaining = whole.part(TrainingPlan(whole, 16, 1, 2).remaining_after(5))
     assert sorted(records(shuffle_blocks(remaining, whole, 0, 0))) == records(remaining)
 
 
@@ -114,7 +128,7 @@ def test_shards_divide_the_batch_size() -> None:
 
 def test_plan_for_a_huge_range() -> None:
     whole = TopicRange("t", {n: [(0, 10**12)] for n in range(100)})
-    plan = TrainingPlan(whole, 1024, 256)
+    plan = TrainingPlan(whole, 1024, 1, 256)
     assert plan.steps == -(-(10**14 // 1024) // 256)
     assert whole.part(plan.remaining_after(10**6)).offsets == 10**14 - 1024 * 256 * 10**6
     assert 2**16 <= len(shuffle_blocks(whole, whole, 0, 0)) <= 2**16 + 200
