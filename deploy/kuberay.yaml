@@ -1,4 +1,5 @@
-# Runs rayqueue on Kubernetes with KubeRay. There are three pods, each with one broker and one persistent volume.
+# Runs rayqueue on Kubernetes with KubeRay 1.6 or later. There are three broker pods, each with a persistent volume, and
+# an autoscaling group of spot GPU workers.
 # This example has not been tested on a Kubernetes cluster. See docs/deployment.md for details.
 #
 # 1. Run `make wheel`, and build an image that has the same Ray version as your clients:
@@ -7,35 +8,29 @@
 #      COPY dist/*.whl /tmp/
 #      RUN pip install --no-cache-dir /tmp/*.whl
 #
-# 2. Set the image, the sizes and the storage class below.
+# 2. Set the image, the sizes, and the node selector of the GPU workers below. To use local disks, add a
+#    storageClassName to the claims.
 #
-# 3. Create Ray's authentication token, deploy the pods, and start rayqueue:
+# 3. Deploy the pods, and start rayqueue when the three broker pods are ready:
 #
-#      kubectl create secret generic rayqueue-ray-token --from-literal=auth_token="$(openssl rand -hex 32)"
 #      kubectl apply -f deploy/kuberay.yaml
-#      kubectl exec service/rayqueue-head-svc -- rayqueue start
+#      kubectl wait raycluster/rayqueue --for=condition=RayClusterProvisioned --timeout=10m
+#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue
 #
 # Volumes: All pods of a worker group mount the same claim, so each broker has its own group of one pod. A recreated
 # pod finds its broker ID and its data on the volume. Do not use ephemeral volumes, which are deleted with the pod.
 #
+# More brokers: Add a claim and a group with the label rayqueue=broker. The new pod gets a broker automatically. Then
+# run `rayqueue broker rebalance`.
+#
+# Zones: To spread the replicas over zones, give each broker group a nodeSelector for one zone, and add that zone to its
+# labels as ray.io/availability-zone.
+#
 # Addresses: A recreated pod has a new IP address. Clients in the Ray cluster find it automatically. Give other clients
-# the addresses of all pods, and update the list before all of them have changed.
+# the addresses of all broker pods, and update the list before all of them have changed.
 #
-# Head failure: Without gcsFaultToleranceOptions, KubeRay recreates all pods when the head pod is lost. Run
-# `rayqueue start` again to restore the cluster with its data.
-#
-# Autoscaling: The number of pods is fixed, because each broker needs its own volume.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: rayqueue-data-head
-spec:
-  accessModes: [ReadWriteOnce]
-  # Set storageClassName to use local disks if you have them.
-  resources:
-    requests:
-      storage: 100Gi
----
+# Head failure: Without gcsFaultToleranceOptions, KubeRay recreates all pods when the head pod is lost. Run the same
+# `rayqueue start` command again to restore the cluster with its data.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -56,74 +51,77 @@ spec:
     requests:
       storage: 100Gi
 ---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: rayqueue-data-3
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests:
+      storage: 100Gi
+---
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
   name: rayqueue
 spec:
   rayVersion: 2.61.0
-  enableInTreeAutoscaling: false
+  # KubeRay creates Ray's authentication token as a secret, and passes it to every pod and to the autoscaler.
+  authOptions:
+    mode: token
+  enableInTreeAutoscaling: true
+  autoscalerOptions:
+    version: v2
+    idleTimeoutSeconds: 300
+  # The head stores no rayqueue data, so it needs no volume.
   headGroupSpec:
     rayStartParams: {}
     template:
-      metadata:
-        labels:
-          app: rayqueue
       spec:
-        # Spread the pods over machines, so that one machine failure does not take down two replicas.
-        topologySpreadConstraints: &spread
-          - maxSkew: 1
-            topologyKey: kubernetes.io/hostname
-            whenUnsatisfiable: DoNotSchedule
-            labelSelector:
-              matchLabels:
-                app: rayqueue
-        securityContext: &owner
-          fsGroup: 100  # Lets the user `ray` in Ray's images write to the volume.
         containers:
-          - &ray
-            name: ray
-            image: registry.example.com/rayqueue:0.1.0
-            env:
-              - name: RAYQUEUE_DATA_DIR
-                value: /data/rayqueue
-              - name: RAY_worker_niceness  # Gives the brokers normal CPU priority. Ray's default is nice 15.
-                value: "0"
-              - name: RAY_AUTH_MODE
-                value: token
-              - name: RAY_AUTH_TOKEN  # Every Ray node needs the same token.
-                valueFrom:
-                  secretKeyRef:
-                    name: rayqueue-ray-token
-                    key: auth_token
-            resources:
+          - name: ray
+            image: &image registry.example.com/rayqueue:0.1.0
+            resources: &resources
               requests:
                 cpu: "2"
                 memory: 8Gi
               limits:
                 memory: 8Gi
-            volumeMounts:
-              - name: data
-                mountPath: /data
-        volumes:
-          - name: data
-            persistentVolumeClaim:
-              claimName: rayqueue-data-head
   workerGroupSpecs:
     - groupName: broker-1
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      rayStartParams: {}
+      # KubeRay sets these labels on the Ray node and on the pod.
+      labels:
+        rayqueue: broker
+      # The node offers no CPUs, so that Ray runs no tasks next to the broker. The broker does not reserve any.
+      rayStartParams:
+        num-cpus: "0"
       template:
-        metadata:
-          labels:
-            app: rayqueue
         spec:
-          topologySpreadConstraints: *spread
-          securityContext: *owner
+          # Spread the pods over machines, so that one machine failure does not take down two replicas.
+          topologySpreadConstraints: &spread
+            - maxSkew: 1
+              topologyKey: kubernetes.io/hostname
+              whenUnsatisfiable: DoNotSchedule
+              labelSelector:
+                matchLabels:
+                  rayqueue: broker
+          securityContext: &owner
+            fsGroup: 100  # Lets the user `ray` in Ray's images write to the volume.
           containers:
-            - *ray
+            - &broker
+              name: ray
+              image: *image
+              env:
+                - name: RAY_worker_niceness  # Gives the broker normal CPU priority. Ray's default is nice 15.
+                  value: "0"
+              resources: *resources
+              volumeMounts:
+                - name: data
+                  mountPath: /data
           volumes:
             - name: data
               persistentVolumeClaim:
@@ -132,17 +130,58 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      rayStartParams: {}
+      labels:
+        rayqueue: broker
+      rayStartParams:
+        num-cpus: "0"
       template:
-        metadata:
-          labels:
-            app: rayqueue
         spec:
           topologySpreadConstraints: *spread
           securityContext: *owner
           containers:
-            - *ray
+            - *broker
           volumes:
             - name: data
               persistentVolumeClaim:
                 claimName: rayqueue-data-2
+    - groupName: broker-3
+      replicas: 1
+      minReplicas: 1
+      maxReplicas: 1
+      labels:
+        rayqueue: broker
+      rayStartParams:
+        num-cpus: "0"
+      template:
+        spec:
+          topologySpreadConstraints: *spread
+          securityContext: *owner
+          containers:
+            - *broker
+          volumes:
+            - name: data
+              persistentVolumeClaim:
+                claimName: rayqueue-data-3
+    # These pods run your tasks and actors. They get no broker, so the autoscaler removes them when they are idle.
+    - groupName: gpu-spot
+      replicas: 0
+      minReplicas: 0
+      maxReplicas: 10
+      labels:
+        ray.io/market-type: spot
+      rayStartParams: {}
+      template:
+        spec:
+          # This label selects spot machines on GKE. On EKS, use eks.amazonaws.com/capacityType: SPOT.
+          nodeSelector:
+            cloud.google.com/gke-spot: "true"
+          containers:
+            - name: ray
+              image: *image
+              resources:
+                requests:
+                  cpu: "3"
+                  memory: 12Gi
+                limits:
+                  memory: 12Gi
+                  nvidia.com/gpu: "1"

@@ -5,17 +5,23 @@ KubeRay's full CRD is too large to keep here. Look up a new field in the CRD bef
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
+import click
 import jsonschema
 import pytest
 import yaml
 
-ROOT = Path(__file__).parents[1]
-DATA_DIR = "RAYQUEUE_DATA_DIR"
+from rayqueue.cli.main import cli
 
-TEXT, COUNT = {"type": "string"}, {"type": "integer", "minimum": 1}
+ROOT = Path(__file__).parents[1]
+CLUSTER_YAML = ROOT / "cluster.yaml"
+KUBERAY = ROOT / "deploy" / "kuberay.yaml"
+SPOT = {"ray.io/market-type": "spot"}
+
+TEXT, COUNT = {"type": "string"}, {"type": "integer", "minimum": 0}
 TEXTS = {"type": "object", "additionalProperties": TEXT}
 
 
@@ -31,11 +37,12 @@ def items(schema: dict[str, Any]) -> dict[str, Any]:
 
 QUANTITIES = {"type": "object", "additionalProperties": {"type": "string", "pattern": r"^[0-9]+(m|Mi|Gi|Ti)?$"}}
 RESOURCES = fields("limits", requests=QUANTITIES, limits=QUANTITIES)
-SECRET = fields(secretKeyRef=fields(name=TEXT, key=TEXT))
 CONTAINER = fields(
+    "env",
+    "volumeMounts",
     name=TEXT,
     image=TEXT,
-    env=items({"oneOf": [fields(name=TEXT, value=TEXT), fields(name=TEXT, valueFrom=SECRET)]}),
+    env=items(fields(name=TEXT, value=TEXT)),
     resources=RESOURCES,
     volumeMounts=items(fields(name=TEXT, mountPath=TEXT)),
 )
@@ -46,16 +53,26 @@ SPREAD = fields(
     labelSelector=fields(matchLabels=TEXTS),
 )
 TEMPLATE = fields(
-    metadata=fields(labels=TEXTS),
     spec=fields(
+        "nodeSelector",
+        "topologySpreadConstraints",
+        "securityContext",
+        "volumes",
+        nodeSelector=TEXTS,
         topologySpreadConstraints=items(SPREAD),
-        securityContext=fields(fsGroup={"type": "integer"}),
+        securityContext=fields(fsGroup=COUNT),
         containers=items(CONTAINER),
         volumes=items(fields(name=TEXT, persistentVolumeClaim=fields(claimName=TEXT))),
     ),
 )
 WORKERS = fields(
-    groupName=TEXT, replicas=COUNT, minReplicas=COUNT, maxReplicas=COUNT, rayStartParams=TEXTS, template=TEMPLATE
+    groupName=TEXT,
+    replicas=COUNT,
+    minReplicas=COUNT,
+    maxReplicas=COUNT,
+    labels=TEXTS,
+    rayStartParams=TEXTS,
+    template=TEMPLATE,
 )
 RAY_CLUSTER = fields(
     apiVersion={"const": "ray.io/v1"},
@@ -63,7 +80,9 @@ RAY_CLUSTER = fields(
     metadata=fields(name=TEXT),
     spec=fields(
         rayVersion=TEXT,
-        enableInTreeAutoscaling={"type": "boolean"},
+        authOptions=fields(mode={"const": "token"}),
+        enableInTreeAutoscaling={"const": True},
+        autoscalerOptions=fields(version={"enum": ["v1", "v2"]}, idleTimeoutSeconds=COUNT),
         headGroupSpec=fields(rayStartParams=TEXTS, template=TEMPLATE),
         workerGroupSpecs=items(WORKERS),
     ),
@@ -81,7 +100,7 @@ SCHEMAS = {"RayCluster": RAY_CLUSTER, "PersistentVolumeClaim": CLAIM}
 def manifest() -> dict[str, list[dict[str, Any]]]:
     """The documents of the KubeRay manifest, by kind."""
     found: dict[str, list[dict[str, Any]]] = {}
-    for document in yaml.safe_load_all((ROOT / "deploy" / "kuberay.yaml").read_text()):
+    for document in yaml.safe_load_all(KUBERAY.read_text()):
         found.setdefault(document["kind"], []).append(document)
     return found
 
@@ -93,34 +112,60 @@ def test_documents_match_the_schema(manifest: dict[str, list[dict[str, Any]]]) -
     assert len(manifest["RayCluster"]) == 1
 
 
-def test_every_pod_has_its_own_volume_and_the_ray_token(
-    manifest: dict[str, list[dict[str, Any]]],
-) -> None:
-    cluster = manifest["RayCluster"][0]["spec"]
+def start_options(path: Path) -> tuple[dict[str, str], Path]:
+    """Returns the node selector and the data directory of the `rayqueue start` command in a file's instructions."""
+    (arguments,) = re.findall(r"rayqueue start (--[^'\n]+)", path.read_text())
+    words = arguments.split()
+    cli.get_command(click.Context(cli), "start").make_context("start", list(words))  # Rejects invalid options.
+    options = dict(zip(words[::2], words[1::2], strict=True))
+    key, value = options["--node-selector"].split("=")
+    return {key: value}, Path(options["--data-dir"])
+
+
+def test_kuberay_selector_matches_three_pods_with_their_own_volumes(manifest: dict[str, list[dict[str, Any]]]) -> None:
+    selector, data_dir = start_options(KUBERAY)
+    groups = manifest["RayCluster"][0]["spec"]["workerGroupSpecs"]
     claimed = []
-    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
-        assert group.get("replicas", 1) == group.get("minReplicas", 1) == group.get("maxReplicas", 1) == 1
+    for group in (group for group in groups if selector.items() <= group["labels"].items()):
+        assert group["replicas"] == group["minReplicas"] == group["maxReplicas"] == 1
         pod = group["template"]["spec"]
         (container,), (volume,) = pod["containers"], pod["volumes"]
         (mount,) = container["volumeMounts"]
         assert mount["name"] == volume["name"]
-        directory = next(one["value"] for one in container["env"] if one["name"] == DATA_DIR)
-        assert Path(directory).is_relative_to(mount["mountPath"])
-        assert {"RAY_AUTH_MODE", "RAY_AUTH_TOKEN"} <= {variable["name"] for variable in container["env"]}
+        assert data_dir.is_relative_to(mount["mountPath"])
         (spread,) = pod["topologySpreadConstraints"]
-        assert spread["labelSelector"]["matchLabels"] == group["template"]["metadata"]["labels"]
+        assert spread["labelSelector"]["matchLabels"] == selector
         claimed.append(volume["persistentVolumeClaim"]["claimName"])
-    assert len(claimed) == 3, "three replicas need three brokers"
+    assert len(claimed) == 3
     assert sorted(claimed) == sorted(claim["metadata"]["name"] for claim in manifest["PersistentVolumeClaim"])
 
 
-def test_ray_accepts_cluster_yaml() -> None:
+def test_ray_autoscaler_can_scale_the_kuberay_gpu_workers_to_zero(manifest: dict[str, list[dict[str, Any]]]) -> None:
+    from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
+
+    (cluster,) = manifest["RayCluster"]
+    config = _derive_autoscaling_config_from_ray_cr(cluster | {"metadata": {"name": "rayqueue", "namespace": "test"}})
+
+    workers = config["available_node_types"]["gpu-spot"]
+    assert workers["min_workers"] == 0 < workers["max_workers"]
+    assert workers["resources"]["GPU"] == 1
+    assert workers["labels"] == SPOT
+
+
+def test_cluster_yaml_has_three_persistent_brokers_and_autoscaling_spot_workers() -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
-    config = prepare_config(yaml.safe_load((ROOT / "cluster.yaml").read_text()))
+    config = prepare_config(yaml.safe_load(CLUSTER_YAML.read_text()))
     validate_config(config)
-    assert config["provider"]["type"] == "local"
-    assert len(config["provider"]["worker_ips"]) == config["max_workers"] == 2
-    for commands in (config["head_setup_commands"], config["worker_setup_commands"]):
-        assert any("rayqueue-dist" in command for command in commands)
-        assert any("mkdir -p ~/rayqueue-data" in command for command in commands)
+    selector, data_dir = start_options(CLUSTER_YAML)
+    node_types = config["available_node_types"]
+
+    (brokers,) = (one for one in node_types.values() if selector.items() <= one.get("labels", {}).items())
+    assert brokers["min_workers"] == brokers["max_workers"] == 3
+    assert "InstanceMarketOptions" not in brokers["node_config"]
+    assert [disk["Ebs"]["DeleteOnTermination"] for disk in brokers["node_config"]["BlockDeviceMappings"]] == [False]
+    assert any(str(data_dir) in command for command in config["worker_setup_commands"])
+
+    workers = node_types["gpu-spot"]
+    assert workers["labels"] == SPOT
+    assert workers["min_workers"] == 0 < workers["max_workers"] <= config["max_workers"] - brokers["max_workers"]
