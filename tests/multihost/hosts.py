@@ -103,7 +103,7 @@ class Network:
         self.environment = {
             name: value
             for name, value in os.environ.items()
-            if not name.startswith(("RAY_", "RAYQUEUE_TOKEN", "RAYQUEUE_DATA_DIR", "PYTHONPATH"))
+            if not name.startswith(("RAY_", "RAYQUEUE_TOKEN", "RAYQUEUE_DATA_DIR", "PYTHON"))
             and not name.lower().endswith("_proxy")
         } | {
             "HOME": str(DISK),
@@ -111,9 +111,6 @@ class Network:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(16),
             "RAY_worker_niceness": "0",
-            # Ray's log monitor would list all files ten times a second on every host.
-            "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
-            "LOG_NAME_UPDATE_INTERVAL_S": "10",
         }
         self._hosts: list[Host] = []
         names = "".join(f"{_ip_address(number)} host{number}\n" for number in range(1, MAX_HOSTS + 1))
@@ -229,6 +226,7 @@ class Host:
             [*enter, "env", f"--chdir={directory}", *map(str, command)],
             env={**self._environment, "PATH": path},
             text=True,
+            start_new_session=True,  # Linux shares the CPU equally among sessions, so a busy host starves no other.
             **{"stdin": subprocess.DEVNULL, **options},
         )
 
@@ -288,8 +286,9 @@ class Host:
         if labels:
             role.append(f"--labels={','.join(f'{key}={value}' for key, value in labels.items())}")
         resources = [f"--num-cpus={cpus}", f"--num-gpus={gpus}", f"--object-store-memory={_OBJECT_STORE_BYTES}"]
-        ray = [self._python, "-m", "ray.scripts.scripts"]
-        self.run(*ray, "start", f"--node-ip-address={self.address}", *role, *resources, *options)
+        # The log monitor would only forward the logs to drivers, and it uses CPU time on every host.
+        start = [self._python, "-m", "ray.scripts.scripts", "start", "--include-log-monitor=false"]
+        self.run(*start, f"--node-ip-address={self.address}", *role, *resources, *options)
 
 
 class Interpreter:
