@@ -74,7 +74,7 @@ class Cluster:
         self.bootstrap_servers = overview.bootstrap_servers
         self.token = overview.options.token
         self.data_dir = overview.options.data_dir
-        discovery.remember(self.name, self.bootstrap_servers, self.token, overview.options.config)
+        discovery.remember(self.name, self.cluster_id, self.bootstrap_servers, self.token, overview.options.config)
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, bootstrap_servers={self.bootstrap_servers!r})"

@@ -77,6 +77,22 @@ def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> Cluster
     )
 
 
+@on_cluster
+def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
+    """Probes all nodes. Returns their reports, and the ids of the nodes that have or could get the cluster's data."""
+    running = _running_options(name)
+    reports, _ = nodes.probe_all(running.requested_data_dir if running else default_data_dir(name, os.environ))
+    eligible = eligible_nodes(reports, running.node_selector if running else {})
+    return reports, {report.node_id for report in reports if report.has_data or report in eligible}
+
+
+def _running_options(name: str) -> CoordinatorOptions | None:
+    """Returns the options of any coordinator that responds, whether or not it is active."""
+    coordinators = ray_actors.find_all(name, "coordinator")
+    responses = ray_actors.call_all(coordinators, "start_options", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
+    return next(iter(responses.values()), None)
+
+
 def _call_active(name: str, method: str, *args: Any, retry_on: type[RayQueueError] = BrokerNotAvailable) -> Any:
     """Calls the active coordinator. A method that is not idempotent must be retried only on `NotController`."""
     deadline = time.monotonic() + START_TIMEOUT_S
@@ -203,7 +219,7 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
     reports, python_path = nodes.probe_all(data_dir)
     cluster_id = nodes.find_cluster_id(reports)
     # A node that gets no process does not need rayqueue or the data directory.
-    _check_usable(report for report in reports if report.brokers or report.coordinators)
+    _check_usable(report for report in reports if report.has_data)
     placement = {one.voter.coordinator_id: node for one, node in nodes.find_metadata(reports, python_path)}
     if not placement:
         placement = {0: _first_node(reports, selector)}
@@ -532,9 +548,7 @@ def recover_quorum(
     """
     if _is_active(name):
         raise ConfigError(f"Cluster {name!r} has an active coordinator, so its quorum needs no recovery.")
-    coordinators = ray_actors.find_all(name, "coordinator")
-    responses = ray_actors.call_all(coordinators, "start_options", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
-    running: CoordinatorOptions | None = next(iter(responses.values()), None)
+    running = _running_options(name)
     data_dir = running.requested_data_dir if running else data_dir or default_data_dir(name, os.environ)
     recover = _find_survivor(data_dir)
     plan = recover(True)
@@ -560,7 +574,7 @@ def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
 
     reports, python_path = nodes.probe_all(data_dir)
     # A node that does not respond may have a newer log or more replicas.
-    _check_usable(one for one in reports if one.brokers or one.coordinators or (one.error and one.error.retriable))
+    _check_usable(one for one in reports if one.has_data or (one.error and one.error.retriable))
     if not nodes.find_cluster_id(reports):
         raise ConfigError(f"No node has a cluster in {data_dir}. Pass the cluster's data directory.")
     replicas = nodes.find_metadata(reports, python_path)

@@ -210,7 +210,7 @@ class RayPlacer:
     def _publish(self, cluster: ClusterView, nodes: list[NodeReport], plan: Plan) -> None:
         # A node that the cluster has no use for does not need rayqueue, so its error is not a problem.
         wanted = eligible_nodes(nodes, self._options.node_selector) if plan.lacks_brokers else []
-        problems = sorted(str(node.error) for node in nodes if node.error and (node.brokers or node in wanted))
+        problems = sorted(str(node.error) for node in nodes if node.error and (node.has_data or node in wanted))
         for problem in set(problems) - set(self.report.problems):
             log.error("%s", problem)
         brokers = {number: node for number, node in self._planner.brokers.items() if number not in plan.stop_brokers}
@@ -248,7 +248,7 @@ class RayPlacer:
         for node_id in staying.keys() - self._probes.keys():
             report = self._reports.get(node_id)
             if report is None or (
-                report.error and (report.error.retriable or (is_due and (report.brokers or node_id in wanted)))
+                report.error and (report.error.retriable or (is_due and (report.has_data or node_id in wanted)))
             ):
                 self._probes[node_id] = probes.start_probe(node_id, data_dir, self._options.python_path)
         own_address = next((node.address for node in alive if node.node_id == self._options.node_id), None)

@@ -208,11 +208,11 @@ def _describe_recovery(recovery: QuorumRecovery) -> str:
             "These partitions have no surviving in-sync replica and will stay offline:",
             f"  {_listed(recovery.offline_partitions)}",
         ]
-    if recovery.read_only_partitions:
+    if recovery.degraded_topics:
         lines += [
             "",
-            "These partitions will reject writes with acks=all until new brokers have copied them:",
-            f"  {_listed(recovery.read_only_partitions)}",
+            "These topics will acknowledge writes with fewer than min.insync.replicas copies until they have healed:",
+            f"  {_listed(recovery.degraded_topics)}",
         ]
     return "\n".join([*lines, "", "Continue only if the lost coordinators will never run again."])
 

@@ -27,7 +27,6 @@ from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
 
 if TYPE_CHECKING:
-    from rayqueue.actors.deployment.probe import NodeProbe
     from rayqueue.admin import ClusterDescription, TopicDescription
 
 OK, WARN, FAIL = "ok", "warn", "fail"
@@ -100,7 +99,7 @@ def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check
     ray_available = True
     if connection.through_ray:
         output.reserve_stdout()
-        ray_checks = list(_check_ray())
+        ray_checks = list(_check_ray(connection.cluster))
         ray_available = ray_checks[0].result != FAIL
         yield from ray_checks
 
@@ -131,36 +130,28 @@ def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check
 # Ray
 
 
-def _check_ray() -> Iterator[Check]:
+def _check_ray(name: str) -> Iterator[Check]:
     """Check that Ray is running, and then that each node can run this version of rayqueue."""
     try:
-        from rayqueue.actors.deployment.probe import probe_ray
+        from rayqueue.actors.deployment import lifecycle, ray_session
     except ModuleNotFoundError:
         yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
         return
-    probe = probe_ray()
-    if probe.problem:
-        yield Check("Ray", FAIL, probe.problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
-    else:
-        lost = f" ({probe.lost} lost)" if probe.lost else ""
-        yield Check("Ray", OK, f"version {probe.version}, {count_text(len(probe.nodes), 'node')}{lost}")
-        yield from map(_check_node, probe.nodes)
-
-
-def _check_node(node: NodeProbe) -> Check:
-    name, version, python = f"node {node.node}", rayqueue.__version__, platform.python_version()
-    install = f"Install rayqueue {version} on this node."
-    if not node.responded:
-        advice = "Check 'ray status', and the logs in Ray's session_latest/logs directory on this node."
-        return Check(name, FAIL, f"no Ray worker responded ({node.problem})", advice)
-    if node.version is None:
-        return Check(name, FAIL, f"cannot import rayqueue ({node.problem})", install)
-    if node.version != version:
-        return Check(name, FAIL, f"has rayqueue {node.version}, but this machine has {version}", install)
-    if node.python.split(".")[:2] != python.split(".")[:2]:
-        found = f"has Python {node.python}, but this machine has {python}"
-        return Check(name, WARN, found, "Use the same Python version on all nodes.")
-    return Check(name, OK, f"rayqueue {node.version}, Python {node.python}")
+    try:
+        ray_session.attach()
+        nodes, needed = lifecycle.inspect_nodes(name)
+    except Exception as error:  # Any failure is a result to report.
+        problem = str(error).partition("\n")[0] or type(error).__name__
+        yield Check("Ray", FAIL, problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
+        return
+    yield Check("Ray", OK, f"version {importlib.metadata.version('ray')}, {count_text(len(nodes), 'node')}")
+    for node in nodes:
+        if node.error is None:
+            yield Check(f"node {node}", OK, f"rayqueue {rayqueue.__version__}, {node.kind.name.lower()}")
+        elif node.node_id in needed:
+            yield Check(f"node {node}", FAIL, str(node.error), "This node cannot run a broker until you fix that.")
+        else:
+            yield Check(f"node {node}", WARN, str(node.error), "This matters only if clients run on this node.")
 
 
 # The cluster

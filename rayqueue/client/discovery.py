@@ -21,6 +21,7 @@ from rayqueue.fork_detection import has_inherited_ray_connection
 
 
 class _Location(NamedTuple):
+    cluster_id: str
     bootstrap_servers: str
     token: str | None
     broker_config: BrokerConfig
@@ -57,7 +58,7 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
         BrokerNotAvailable: The cluster has no active coordinator.
         ConfigError: The client has TLS settings, and the cluster does not use TLS.
     """
-    servers, token, broker_config = _inherited.get(config.cluster) or _ask_ray(config.cluster)
+    _, servers, token, broker_config = _inherited.get(config.cluster) or _ask_ray(config.cluster)
     own = configured_security(config)
     uses_tls = broker_config.security_protocol == "SSL"
     if not uses_tls and (own.tls or own.ca_location or own.certificate_location):
@@ -82,14 +83,24 @@ def _ask_ray(name: str) -> _Location:
     ray_actors.check_cluster_name(name)
     with _lookup_lock, ray_session.attached():
         overview = lifecycle.overview(name)
-    return remember(name, overview.bootstrap_servers, overview.options.token, overview.options.config)
+    return remember(
+        name, overview.metadata.cluster_id, overview.bootstrap_servers, overview.options.token, overview.options.config
+    )
 
 
-def remember(name: str, bootstrap_servers: str, token: str | None, broker_config: BrokerConfig) -> _Location:
-    """Caches the location of a cluster for forked children."""
+def remember(
+    name: str, cluster_id: str, bootstrap_servers: str, token: str | None, broker_config: BrokerConfig
+) -> _Location:
+    """Caches the location of a cluster for forked children and for `latest_servers`."""
     _inherited.pop(name, None)
-    location = _locations[name] = _Location(bootstrap_servers, token, broker_config)
+    location = _locations[name] = _Location(cluster_id, bootstrap_servers, token, broker_config)
     return location
+
+
+def latest_servers(name: str, cluster_id: str) -> str:
+    """Returns the bootstrap servers that this process saw last, or "". It does not call Ray and does not block."""
+    location = _locations.get(name)
+    return location.bootstrap_servers if location and location.cluster_id == cluster_id else ""
 
 
 def forget(name: str) -> None:

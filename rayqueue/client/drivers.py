@@ -39,7 +39,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
-from rayqueue.client.discovery import configured_security, discover
+from rayqueue.client.discovery import configured_security, discover, latest_servers
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection, NetworkClient, Security
 from rayqueue.client.scheduler import MAX_DELAY_S, Future, Operation, Scheduler, Task
@@ -305,7 +305,9 @@ class Driver(ABC):
         self.network = NetworkClient(
             config, self.scheduler, partial(SocketTransport, self), configured_security(config)
         )
-        self.metadata = ClusterMetadata(self.network, partial(self.run_blocking, partial(discover, config)))
+        self.metadata = ClusterMetadata(
+            self.network, partial(self.run_blocking, partial(discover, config)), partial(latest_servers, config.cluster)
+        )
         self.lock = threading.RLock()
         self.forked = False
         self.transports: set[SocketTransport] = set()

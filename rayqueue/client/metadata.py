@@ -88,6 +88,8 @@ class ClusterMetadata:
     Args:
         network: The client's connections.
         discover: Returns the bootstrap servers and the credentials if `bootstrap.servers` is `auto`.
+        latest_servers: Returns the most recently discovered servers for a cluster id, or "". With them, an idle client
+            still finds the cluster after all brokers that it knew have been removed.
 
     Attributes:
         topics: The known topics by name. Each refresh replaces the entries that it requested.
@@ -101,7 +103,10 @@ class ClusterMetadata:
     """
 
     def __init__(
-        self, network: NetworkClient, discover: Callable[[], Future[tuple[str, Security]]] | None = None
+        self,
+        network: NetworkClient,
+        discover: Callable[[], Future[tuple[str, Security]]] | None = None,
+        latest_servers: Callable[[str], str] | None = None,
     ) -> None:
         self.network = network
         self.scheduler = network.scheduler
@@ -114,6 +119,7 @@ class ClusterMetadata:
         servers = network.config.bootstrap_servers
         self._bootstrap = [] if servers == "auto" else _bootstrap_endpoints(servers)
         self._discover = discover
+        self._latest_servers = latest_servers if servers == "auto" else None
         self._discovery: Future[tuple[str, Security]] | None = None
         self._broker_turns: dict[Endpoint, float] = {}
 
@@ -312,6 +318,8 @@ class ClusterMetadata:
         The brokers take turns, because one that is cut off from the coordinators keeps responding with old metadata.
         """
         alive = [Endpoint(-1, broker.host, broker.port, "") for broker in self.brokers if broker.alive]
+        if self._latest_servers is not None and (servers := self._latest_servers(self.cluster_id)):
+            self._bootstrap = _bootstrap_endpoints(servers)
         endpoints = list(dict.fromkeys([*alive, *self._bootstrap]))
         self.network.random.shuffle(endpoints)
         endpoints.sort(key=lambda endpoint: self._broker_turns.get(endpoint, -math.inf))

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import brokers, drains, partitions, topics
+from rayqueue.coordination import brokers, drains, partitions, recovery, topics
 from rayqueue.coordination.metadata import (
     ActorKey,
     BrokerDrainRecord,
@@ -463,6 +463,8 @@ class BackgroundTasks:
             for key in sorted(state.reassigning):
                 if records := partitions.complete_reassignment(state, state.partition(*key)):
                     yield records
+            if records := recovery.restore_min_isr(state):
+                yield records
             unfinished = [drain for drain in state.drains.values() if state.replica_counts[drain.broker_id]]
             if unfinished != self._drains:
                 self._drains, self._drain_ms = unfinished, now_ms

@@ -306,6 +306,17 @@ class UnregisterCoordinatorRecord(_Record, frozen=True, tag=18):
     coordinator_id: int
 
 
+class LoweredMinIsrRecord(_Record, frozen=True, tag=19):
+    """Marks a topic's override of `min.insync.replicas` as temporary, until the next `ConfigRecord` for that setting.
+
+    Attributes:
+        previous: The override to restore, or `None` if there was none. See `coordination.recovery`.
+    """
+
+    topic_id: bytes
+    previous: str | None
+
+
 Record = (
     ClusterRecord
     | BrokerRecord
@@ -325,6 +336,7 @@ Record = (
     | ClusterSizeRecord
     | RetireCoordinatorRecord
     | UnregisterCoordinatorRecord
+    | LoweredMinIsrRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -435,6 +447,7 @@ class ClusterState:
         group_actors: The group coordinators by broker id.
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
+        lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
     """
@@ -458,6 +471,7 @@ class ClusterState:
         self.topics: dict[str, Topic] = {}
         self.topics_by_id: dict[bytes, Topic] = {}
         self.deleted: dict[bytes, None] = {}
+        self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
         self.reassigning: set[tuple[bytes, int]] = set()
         self.leaderless: set[tuple[bytes, int]] = set()
         self.reassignment_throttle = 0
@@ -516,6 +530,10 @@ class ClusterState:
                     overrides.pop(record.name, None)
                 else:
                     overrides[record.name] = record.value
+                if record.name == MIN_INSYNC_REPLICAS:
+                    self.lowered_min_isr.pop(record.topic_id, None)
+            case LoweredMinIsrRecord():
+                self.lowered_min_isr[record.topic_id] = record
             case RemoveTopicRecord():
                 self._replay_topic_removal(record.topic_id)
             case ProducerIdsRecord():
@@ -556,6 +574,7 @@ class ClusterState:
                 self.replica_counts.subtract(partition.replicas)
                 self.reassigning.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
+        self.lowered_min_isr.pop(topic_id, None)
         self.deleted[topic_id] = None
         if len(self.deleted) > DELETED_MAX:
             del self.deleted[next(iter(self.deleted))]
@@ -615,6 +634,7 @@ class ClusterState:
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema, topic.typed, topic.key_column))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
             records += topic.partitions
+        records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))
         if self.next_producer_id:

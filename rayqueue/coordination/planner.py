@@ -87,6 +87,11 @@ class Node:
         return f"{self.address} ({self.node_id[:8]})"
 
     @property
+    def has_data(self) -> bool:
+        """Whether the directory of a broker or a coordinator is on its disk."""
+        return bool(self.brokers or self.coordinators)
+
+    @property
     def zone(self) -> str:
         """The availability zone, or ""."""
         return self.labels.get(ZONE_LABEL, "")

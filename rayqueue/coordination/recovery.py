@@ -6,20 +6,27 @@ changes, so the recovery distrusts everything that such a change could have affe
 * All epochs and the next producer id skip ahead, so that none of them is used twice.
 * The ISR of a partition may be outdated. The surviving replicas therefore compare their logs to elect a leader, as they
   do after a power failure (KIP-966).
+
+A partition with fewer in-sync replicas than `min.insync.replicas` can be neither written nor read to its end. The
+recovery therefore lowers that setting where it is necessary, and the controller restores it when the topic has healed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from itertools import chain
 
 from msgspec.structs import replace
 
 from rayqueue.coordination.metadata import (
+    MIN_INSYNC_REPLICAS,
     NO_LEADER,
     BrokerDrainRecord,
     BrokerFencingRecord,
     ClusterState,
+    ConfigRecord,
+    LoweredMinIsrRecord,
     MetadataImage,
     PartitionRecord,
     ProducerIdsRecord,
@@ -27,9 +34,10 @@ from rayqueue.coordination.metadata import (
     UncleanReplica,
     UnregisterCoordinatorRecord,
     decode_record,
+    effective_configs,
     split_batch,
 )
-from rayqueue.coordination.partitions import partition_name
+from rayqueue.coordination.partitions import clear_elrs, partition_name
 from rayqueue.protocol.controller import DrainReason
 from rayqueue.raft.log import RaftLog
 from rayqueue.raft.messages import RECORDS, Membership, PersistentState, Snapshot, Voter
@@ -47,15 +55,15 @@ class QuorumRecovery:
         lost_coordinators: The voters that are given up.
         lost_brokers: The brokers whose directories are on no live node.
         offline_partitions: The partitions that stay offline, because all their in-sync replicas are on those brokers.
-        read_only_partitions: The other partitions that have fewer surviving replicas than `min.insync.replicas`. They
-            reject writes with `acks=all` until their replicas have been recreated.
+        degraded_topics: The topics that have fewer surviving replicas than `min.insync.replicas`. That setting is
+            lowered until their replicas have been recreated.
     """
 
     coordinator_id: int
     lost_coordinators: list[int]
     lost_brokers: list[int]
     offline_partitions: list[str]
-    read_only_partitions: list[str]
+    degraded_topics: list[str]
 
 
 def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tuple[Snapshot, QuorumRecovery]:
@@ -77,20 +85,15 @@ def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tup
             image.replay(decode_record(data))
     state = image.state
     lost_brokers = [broker.broker_id for broker in state.brokers_in_use() if broker.broker_id not in brokers]
-    offline, read_only = [], []
-    for topic, partition in state.partitions():
-        survivors = _survivors(partition, brokers)
-        if not survivors:
-            offline.append(partition_name(state, partition))
-        elif len(survivors) < state.min_insync_replicas(topic.topic_id):
-            read_only.append(partition_name(state, partition))
+    offline = [partition_name(state, one) for _, one in state.partitions() if not _survivors(one, brokers)]
     lost_coordinators = sorted(voter.coordinator_id for voter in log.membership.voters if voter != me)
 
-    for record in _recovery_records(state, brokers, lost_brokers):
+    for record in chain(_recovery_records(state, brokers, lost_brokers), _lower_min_isr(state, brokers)):
         image.replay(record)
+    degraded = sorted(state.topics_by_id[topic_id].name for topic_id in state.lowered_min_isr)
     epoch = max(stored.epoch, log.last_epoch) + EPOCH_GAP
     snapshot = Snapshot(log.end + 1, epoch, Membership((me,)), image.dump())
-    return snapshot, QuorumRecovery(me.coordinator_id, lost_coordinators, lost_brokers, offline, read_only)
+    return snapshot, QuorumRecovery(me.coordinator_id, lost_coordinators, lost_brokers, offline, degraded)
 
 
 def _survivors(partition: PartitionRecord, brokers: Collection[int]) -> list[int]:
@@ -116,4 +119,27 @@ def _recovery_records(state: ClusterState, brokers: Collection[int], lost_broker
         if survivors := _survivors(partition, brokers):
             record = replace(record, leader=NO_LEADER, isr=[], elr=[], unclean=list(map(UncleanReplica, survivors)))
         records.append(record)
+    return records
+
+
+def _lower_min_isr(state: ClusterState, brokers: Collection[int]) -> Iterator[Record]:
+    for topic_id, topic in state.topics_by_id.items():
+        fewest = min(filter(None, (len(_survivors(partition, brokers)) for partition in topic.partitions)), default=0)
+        if 0 < fewest < state.min_insync_replicas(topic_id):
+            lowered = LoweredMinIsrRecord(topic_id, topic.overrides.get(MIN_INSYNC_REPLICAS))
+            lowered = state.lowered_min_isr.get(topic_id, lowered)  # An earlier recovery has the original value.
+            yield ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, str(fewest))
+            yield lowered
+            yield from clear_elrs(topic.partitions, fewest)
+
+
+def restore_min_isr(state: ClusterState) -> list[Record]:
+    """Returns the records that restore `min.insync.replicas` for the topics that have enough in-sync replicas again."""
+    records: list[Record] = []
+    for topic_id, lowered in state.lowered_min_isr.items():
+        topic = state.topics_by_id[topic_id]
+        overrides = {} if lowered.previous is None else {MIN_INSYNC_REPLICAS: lowered.previous}
+        minimum = int(effective_configs(overrides, state.topic_defaults, topic.smallest_factor)[MIN_INSYNC_REPLICAS])
+        if all(len(partition.isr) >= minimum for partition in topic.partitions):
+            records.append(ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, lowered.previous))
     return records

@@ -14,6 +14,7 @@ from rayqueue.coordination.metadata import (
     COORDINATOR,
     GROUPS,
     BrokerDrainRecord,
+    LoweredMinIsrRecord,
     MetadataImage,
     Record,
     UnregisterCoordinatorRecord,
@@ -485,7 +486,8 @@ def test_snapshot_is_equivalent_to_log(seed: int) -> None:
 
 
 def test_random_snapshots_cover_every_record_type() -> None:
-    kinds: set[type] = {UnregisterCoordinatorRecord}  # A snapshot omits the coordinator instead.
+    # A snapshot omits an unregistered coordinator, and test_drains covers the snapshots of a recovery.
+    kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord}
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}

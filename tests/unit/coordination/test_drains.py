@@ -252,11 +252,24 @@ def test_recovery_leaves_one_voter_and_reports_the_consequences() -> None:
         cluster.call(RegisterCoordinator(number, directory_id, f"c{number}", "h", 1, f"n{number}"))
     elsewhere = [f"single-{p.partition}" for p in cluster.state.topics["single"].partitions if p.replicas != [1]]
     snapshot, recovery = recover_from(cluster, cluster.log, {1})
-    assert recovery == QuorumRecovery(1, [0, 2], [0, 2], elsewhere, ["t-0"])
+    assert recovery == QuorumRecovery(1, [0, 2], [0, 2], elsewhere, ["t"])
     assert snapshot.membership == Membership((VOTERS[1],)) and snapshot.epoch > 1_000
     assert (cluster.state.coordinators, cluster.state.brokers_in_service(), cluster.state.size) == ({}, {1}, 3)
     cluster.broker(1, pool=1, generation=1)
     assert cluster.leadership[:2] == (1, [1])
+
+
+@pytest.mark.parametrize("configs", [{}, {"min.insync.replicas": "2"}])
+def test_min_isr_is_lowered_until_the_topic_has_healed(configs: dict[str, str]) -> None:
+    cluster = Cluster(3, **configs)
+    recover_from(cluster, cluster.log, {1})
+    recover_from(cluster, cluster.log, {1})
+    for broker_id in (1, 3):
+        cluster.broker(broker_id, pool=1, generation=1)
+    cluster.advance(DRAIN_STEP_MS)
+    assert (cluster.min_isr, cluster.partition.adding) == (1, [3])
+    cluster.alter_isr([1, 3])
+    assert (cluster.min_isr, cluster.state.topics["t"].overrides) == (2, configs)
 
 
 def test_recovery_does_not_trust_an_outdated_log() -> None:
