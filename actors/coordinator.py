@@ -71,6 +71,7 @@ from rayqueue.protocol.api import Api
 from rayqueue.protocol.schemas import (
     DEFAULT_SCHEMA,
     data_fields,
+    declared_type,
     deserialize_schema,
     parse_typed_schema,
     serialize_schema,
@@ -632,4 +633,8 @@ class ArrowSchemas:
             types.is_fixed_size_binary,
         )
         fields = data_fields(deserialize_schema(log_schema))
-        return {field.name: any(is_type(field.type) for is_type in key_types) for field in fields}
+        # Equal Python objects can have different pickles.
+        return {
+            field.name: any(is_type(field.type) for is_type in key_types) and not declared_type(field).is_pickled
+            for field in fields
+        }

@@ -24,7 +24,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
         key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a typed topic, the value of the key
             column.
         value: The value as `bytes` or `None`, or the result of `value.deserializer`. For a typed topic, a dict from
-            column name to value.
+            column name to value, in which a tensor is a NumPy array.
     """
 
     # This is a msgspec struct, so that C code can create millions per second. A message with bytes cannot be part of a
@@ -98,7 +98,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Message):
             return NotImplemented
-        return _content(self) == _content(other)
+        return _equal(_content(self), _content(other))
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -132,6 +132,19 @@ def _content(message: Message) -> tuple[Any, ...]:
         message.headers,
         message.leader_epoch,
     )
+
+
+def _equal(left: Any, right: Any) -> bool:
+    """Compares two values that can contain NumPy arrays, for which `==` does not return a bool."""
+    if isinstance(left, dict) and isinstance(right, dict):
+        return left.keys() == right.keys() and all(_equal(item, right[name]) for name, item in left.items())
+    if isinstance(left, (list, tuple)) and type(left) is type(right):
+        return len(left) == len(right) and all(map(_equal, left, right))
+    if hasattr(left, "__array__") or hasattr(right, "__array__"):
+        import numpy as np
+
+        return left is right or np.array_equal(left, right)
+    return left is right or bool(left == right)
 
 
 def topic_id_of(message: Message) -> bytes:

@@ -429,10 +429,12 @@ class ParquetWriter:
 
     def close(self, interrupted: bool = False) -> None:
         """Complete the file and move it to its final name. An interrupted export does not replace earlier data."""
+        import pyarrow as pa
+
         if self._closed:
             return
         if self._writer is None:
-            self.write(self._empty_schema.empty_table())
+            self.write(pa.Table.from_batches([], self._empty_schema))
         self._writer.close()
         if self._path is not None and self._temporary is not None:
             if self._path.exists() and not self._overwrite:

@@ -5,6 +5,8 @@
 * Bytes are a string if they are valid UTF-8, and `{"base64": "..."}` otherwise.
 * Non-finite floats are the strings "NaN", "Infinity" and "-Infinity".
 * Times are ISO 8601 strings. A time outside Python's range is the stored integer.
+* An extension type is written as its storage, so a Python object is its pickle. The exceptions are fixed-shape
+  tensors, which are nested lists, and UUIDs, which are strings.
 """
 
 from __future__ import annotations
@@ -12,18 +14,22 @@ from __future__ import annotations
 import json
 import math
 import re
+import uuid
 from collections.abc import Callable, Iterator
 from datetime import datetime, timezone
 from typing import Any, NamedTuple
 
 import click
 import msgspec
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.cli.options import unescape
+from rayqueue.client.decoding import column_to_storage
 from rayqueue.client.tables import CONVERSION_ERRORS, LEADING_COLUMNS
-from rayqueue.protocol.schemas import leaf_types
+from rayqueue.protocol.column_types import UUID, ColumnType, is_list
+from rayqueue.protocol.schemas import declared_type, leaf_types
 
 
 class Record(NamedTuple):
@@ -103,11 +109,20 @@ def table_records(table: pa.Table, key_column: Callable[[str], str | None]) -> I
         keys, values, headers = (table[name].to_pylist() for name in ("key", "value", "headers"))
     else:
         names = table.column_names[LEADING_COLUMNS:]
-        rows = zip(*(_json_column(table[name]) for name in names), strict=True)
+        rows = zip(*(_json_column(*_stored_column(table, name)) for name in names), strict=True)
         values, headers = [dict(zip(names, row, strict=True)) for row in rows], nulls
-        key_values = {topic: table[name].to_pylist() if name else nulls for topic, name in key_columns.items()}
+        key_values = {
+            topic: _python_values(*_stored_column(table, name)) if name else nulls
+            for topic, name in key_columns.items()
+        }
         keys = [key_values[topic][index] for index, topic in enumerate(topics)]
     return map(Record, topics, partitions, offsets, timestamps, keys, values, headers)
+
+
+def _stored_column(table: pa.Table, name: str) -> tuple[pa.ChunkedArray, ColumnType]:
+    """Return the storage and the declared type of a column that a consumer returned or that was read from a segment."""
+    kind = declared_type(table.field(name))
+    return column_to_storage(table[name], kind), kind
 
 
 def _to_bytes(value: Any) -> bytes:
@@ -131,15 +146,35 @@ def _encode_pandas(value: Any) -> Any:
 _encode_json = msgspec.json.Encoder(enc_hook=_encode_pandas).encode
 
 
-def _json_column(column: pa.ChunkedArray) -> list[Any]:
-    """Convert a column to values that can be encoded as JSON without loss."""
-    leaves = leaf_types(column.type)
-    if pa.time64("ns") in leaves:  # Python's `time` has no nanoseconds, so Arrow formats these values.
+def _python_values(column: pa.ChunkedArray, kind: ColumnType) -> list[Any]:
+    if pa.time64("ns") in leaf_types(column.type):  # Python's `time` has no nanoseconds, so Arrow formats these values.
         column = _cast_leaves(column, lambda leaf: pa.string() if leaf == pa.time64("ns") else leaf)
     try:
         values: list[Any] = column.to_pylist()
     except CONVERSION_ERRORS:
         values = list(map(_python_or_stored_value, column, _cast_leaves(column, _storage_type)))
+    return [_readable(value, kind) for value in values] if kind.has_extension else values
+
+
+def _readable(value: Any, kind: ColumnType) -> Any:
+    """Convert the tensors in a stored value to nested lists, and the UUIDs to strings."""
+    if value is None or not kind.has_extension:
+        return value
+    if kind.extension == UUID:
+        return str(uuid.UUID(bytes=value))
+    if kind.tensor is not None and kind.tensor.shape is not None and value:
+        items = np.fromiter(value, object, len(value))
+        return items.reshape(kind.tensor.shape).transpose(kind.tensor.axes).tolist()
+    if pa.types.is_struct(kind.storage):
+        if isinstance(value, dict):
+            return {child.field.name: _readable(value[child.field.name], child) for child in kind.children}
+        return tuple(map(_readable, value, kind.children))  # This is an entry of a map.
+    return [_readable(item, kind.children[0]) for item in value] if kind.children else value
+
+
+def _json_column(column: pa.ChunkedArray, kind: ColumnType) -> list[Any]:
+    """Convert a column to values that can be encoded as JSON without loss."""
+    values, leaves = _python_values(column, kind), leaf_types(column.type)
     if any(map(_may_need_conversion, leaves)) and not _is_finite_floats(column):
         return list(map(_json_value, values))
     return values
@@ -155,7 +190,7 @@ def _may_need_conversion(data_type: pa.DataType) -> bool:
 
 def _is_finite_floats(column: pa.ChunkedArray) -> bool:
     """Return whether the column holds only finite floats, or lists of them."""
-    while isinstance(column.type, (pa.ListType, pa.FixedSizeListType)) and not pa.types.is_map(column.type):
+    while is_list(column.type):
         column = pc.list_flatten(column)
     return column.type in (pa.float32(), pa.float64()) and bool(pc.all(pc.is_finite(column)).as_py())
 

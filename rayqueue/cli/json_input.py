@@ -13,16 +13,20 @@ import decimal
 import difflib
 import math
 import re
+import uuid
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
 from rayqueue.client.coercion import exact_array
+from rayqueue.client.decoding import to_declared
 from rayqueue.errors import SchemaMismatch
+from rayqueue.protocol.column_types import UUID, ColumnType, Tensor
 from rayqueue.protocol.schemas import TIMESTAMP_TYPE, leaf_types, metadata_column
 
 Converter = Callable[[Any], Any]
@@ -46,7 +50,7 @@ def parse_rows(chunk: bytes, schema: pa.Schema, first_line: int, key_column: str
 
     Args:
         chunk: Complete lines with one object each. Empty lines are skipped.
-        schema: The columns of the topic.
+        schema: The columns of the topic, with opaque extension types.
         first_line: The number of the first line, for error messages.
         key_column: The key column of the topic, or "" if it has none.
 
@@ -58,7 +62,11 @@ def parse_rows(chunk: bytes, schema: pa.Schema, first_line: int, key_column: str
         return table
 
     rows = _decode_lines(chunk, schema, first_line, key_column)
-    table = pa.table([_build_column(rows, field, _converter(field.type)) for field in schema], schema=schema)
+    columns = []
+    for kind in map(ColumnType, schema):
+        stored = _build_column(rows, kind.storage_field, _converter(kind))
+        columns.append(to_declared(pa.chunked_array([stored]), kind))
+    table = pa.table(columns, schema=schema)
     timestamp_column = metadata_column("timestamp", schema.names)
     without_timestamp = [number for number, row in rows.items() if timestamp_column not in row]
     if len(without_timestamp) == len(rows):
@@ -100,7 +108,7 @@ def _arrow_reads_exactly(data_type: pa.DataType) -> bool:
 def _decode_lines(chunk: bytes, schema: pa.Schema, first_line: int, key_column: str) -> dict[int, dict[str, Any]]:
     """Return the rows by line number."""
     # A decimal column can have more digits than a float.
-    has_decimals = any(map(pa.types.is_decimal, leaf_types(pa.struct(schema))))
+    has_decimals = any(map(pa.types.is_decimal, leaf_types(pa.struct([ColumnType(f).storage_field for f in schema]))))
     decode = msgspec.json.Decoder(float_hook=decimal.Decimal if has_decimals else None).decode
     timestamp_column = metadata_column("timestamp", schema.names)
     known = {*schema.names, timestamp_column}
@@ -177,9 +185,14 @@ def _apply(convert: Converter, value: Any) -> Any:
     return None if value is None else convert(value)
 
 
-def _converter(data_type: pa.DataType) -> Converter:
-    """Return a function that converts a JSON value other than null to what `exact_array` accepts for the type."""
-    types = pa.types
+def _converter(kind: ColumnType) -> Converter:
+    """Return a function that converts a JSON value other than null to what `exact_array` accepts for the storage."""
+    types, data_type = pa.types, kind.storage
+    if kind.extension == UUID:
+        return lambda value: uuid.UUID(_expect(str, value)).bytes
+    if (tensor := kind.tensor) is not None and tensor.shape is not None:
+        tensor_item = _converter(kind.children[0])
+        return lambda value: [_apply(tensor_item, item) for item in _tensor_items(value, tensor)]
     if types.is_floating(data_type):
         return _float
     if types.is_timestamp(data_type):
@@ -195,13 +208,13 @@ def _converter(data_type: pa.DataType) -> Converter:
     if types.is_binary(data_type) or types.is_large_binary(data_type) or types.is_fixed_size_binary(data_type):
         return _binary
     if types.is_list(data_type) or types.is_large_list(data_type) or types.is_fixed_size_list(data_type):
-        element = _converter(data_type.value_type)
+        element = _converter(kind.children[0])
         return lambda value: [_apply(element, item) for item in _expect(list, value)]
     if types.is_map(data_type):
-        key, item = _converter(data_type.key_type), _converter(data_type.item_type)
+        key, item = map(_converter, kind.children[0].children)
         return lambda value: [(_apply(key, k), _apply(item, v)) for k, v in _map_entries(value)]
     if types.is_struct(data_type):
-        fields = {field.name: _converter(field.type) for field in data_type}
+        fields = {child.field.name: _converter(child) for child in kind.children}
         # `exact_array` rejects unknown fields.
         return lambda value: {k: _apply(fields.get(k, _identity), v) for k, v in _expect(dict, value).items()}
     return _identity
@@ -220,6 +233,16 @@ def _expect(expected: type, value: Any) -> Any:
 def _map_entries(value: Any) -> Any:
     """Accept an object or a list of `[key, value]` pairs."""
     return value.items() if isinstance(value, dict) else [_expect(list, pair) for pair in _expect(list, value)]
+
+
+def _tensor_items(value: Any, tensor: Tensor) -> list[Any]:
+    """Return the items of nested lists in the order of the storage. A tensor without items is an empty list."""
+    array = np.array(_expect(list, value), object)
+    if not array.size and 0 in (tensor.shape or ()):
+        return []
+    if array.shape != tensor.value_shape:
+        raise ValueError(f"expected the shape {tensor.value_shape}, got {array.shape}")
+    return list(array.transpose(np.argsort(tensor.axes)).flat)
 
 
 def _float(value: Any) -> Any:

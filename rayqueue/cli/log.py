@@ -146,7 +146,7 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     from rayqueue.cli.formatting import table_records
     from rayqueue.client.tables import LEADING_COLUMNS, MetadataColumns
     from rayqueue.protocol.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.protocol.schemas import DEFAULT_SCHEMA
+    from rayqueue.protocol.schemas import DEFAULT_SCHEMA, data_fields
 
     table = pa.Table.from_batches([batch.rows])
     header, count = batch.header, table.num_rows
@@ -156,10 +156,11 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(-1)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
-    names = table.column_names[:-1]
+    fields = data_fields(table.schema)
+    leading_fields = MetadataColumns.beside(table.column_names[:-1]).fields()[:LEADING_COLUMNS]
     records = pa.table(
         [[topic] * count, [partition] * count, offsets, timestamps, *table.columns[:-1]],
-        [*MetadataColumns.beside(names)[:LEADING_COLUMNS], *names],
+        schema=pa.schema([*leading_fields, *fields]),
     )
     # A segment does not store the key column of a typed topic.
     return table_records(records, lambda _: None if table.schema.equals(DEFAULT_SCHEMA) else "")

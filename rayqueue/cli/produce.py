@@ -352,7 +352,7 @@ def _json_bytes(raw: msgspec.Raw) -> bytes | None:
 
 def _send_rows(
     producer: Producer, topic: str, stream: IO[bytes], schema: pa.Schema, key_column: str, partition: int | None
-) -> Iterator[RecordFuture | BatchFuture]:
+) -> Iterator[BatchFuture]:
     from rayqueue.cli.json_input import parse_rows
 
     for first, chunk in _read_chunks(stream):

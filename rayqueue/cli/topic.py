@@ -219,8 +219,14 @@ def _print_topic(topic: TopicDescription) -> None:
             output.info(f"Warning: partition {partition.partition}: {partition.error}")
     if topic.schema is not None:
         output.write("")
+        type_names = topic.to_dict()["schema"]
         columns = [
-            (field.name, field.type, "yes" if field.nullable else "no", "yes" if field.name == topic.key_column else "")
+            (
+                field.name,
+                type_names[field.name],
+                "yes" if field.nullable else "no",
+                "yes" if field.name == topic.key_column else "",
+            )
             for field in topic.schema
         ]
         output.table(("COLUMN", "TYPE", "NULLABLE", "KEY"), columns)

@@ -45,6 +45,7 @@ from rayqueue.client.descriptions import (
     user_schema,
 )
 from rayqueue.client.metadata import ClusterMetadata, PartitionQuery, unknown_partition
+from rayqueue.client.tables import pandas_field
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
 from rayqueue.config.settings import merge
@@ -67,6 +68,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.protocol.column_types import ColumnType
 from rayqueue.protocol.controller import (
     ALTER_CONFIG,
     CREATE_PARTITIONS,
@@ -117,7 +119,14 @@ from rayqueue.protocol.replica import (
     LogDescription,
     OffsetResult,
 )
-from rayqueue.protocol.schemas import deserialize_schema, leaf_types, serialize_schema, typed_log_schema
+from rayqueue.protocol.schemas import (
+    data_fields,
+    declared_type,
+    deserialize_schema,
+    leaf_types,
+    serialize_schema,
+    typed_log_schema,
+)
 from rayqueue.types import OFFSET_END, TopicPartition
 
 log = logging.getLogger("rayqueue.client")
@@ -528,7 +537,7 @@ def _topic_spec(topic: NewTopic) -> TopicSpec:
     partitions = _count(topic.partitions, "partitions", InvalidPartitions)
     factor = topic.replication_factor
     replicas = -1 if factor is None else _count(factor, "replication_factor", InvalidReplicationFactor)
-    columns = None if topic.schema is None else _stored_columns(topic.schema)
+    columns = None if topic.schema is None else _declared_columns(topic.schema)
     if topic.key_column is not None:
         _check_column(topic.key_column, columns, "key_column", SchemaMismatch)
     if not isinstance(topic.config or {}, Mapping):
@@ -561,14 +570,19 @@ def _count(value: object, name: str, error_class: type[RayQueueError]) -> int:
     return number
 
 
-def _stored_columns(schema: Any) -> pa.Schema:
-    """Returns the user's columns with the types that the log stores."""
-    schema = getattr(schema, "base_schema", schema)  # The schema of a Ray dataset wraps an Arrow schema.
+def _declared_columns(schema: Any) -> pa.Schema:
+    """Validates the user's columns, and returns them with opaque extension types."""
+    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
+        base = schema.base_schema
+        if isinstance(base, pa.Schema):
+            schema = pa.schema([field for field in base if field.name in schema.names])
+        else:
+            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
     if not isinstance(schema, pa.Schema):
         raise SchemaMismatch(
             f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
         )
-    columns = pa.schema(list(typed_log_schema(schema))[:-1])
+    columns = data_fields(typed_log_schema(schema))
     # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
     for field in columns:
         for timestamp_type in filter(pa.types.is_timestamp, leaf_types(field.type)):
@@ -579,7 +593,7 @@ def _stored_columns(schema: Any) -> pa.Schema:
                     f"Column {field.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as 'UTC' "
                     "or 'Europe/Berlin', or an offset such as '+02:00'."
                 ) from error
-    return columns
+    return pa.schema([declared_type(field).field for field in columns])
 
 
 def _check_column(column: str, schema: pa.Schema | None, name: str, error_class: type[RayQueueError]) -> None:
@@ -600,7 +614,7 @@ def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
     if spec.replication_factor not in (-1, replicas):
         return f"replication factor {replicas}, not {spec.replication_factor}"
     existing, requested = user_schema(topic), deserialize_schema(spec.schema) if spec.schema else None
-    if existing != requested:
+    if existing != requested or _extension_types(existing) != _extension_types(requested):
         return f"{_format_schema(existing)}, not {_format_schema(requested)}"
     if topic.key_column != spec.key_column:
         return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
@@ -610,8 +624,16 @@ def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
     return ""
 
 
+def _extension_types(schema: pa.Schema | None) -> list[Any]:
+    """Returns what a comparison of opaque schemas ignores."""
+    nodes = (node for field in schema or () for node in ColumnType(field).walk())
+    return [(node.extension, node.tensor or node.metadata) for node in nodes]
+
+
 def _format_schema(schema: pa.Schema | None) -> str:
-    return "no schema" if schema is None else "columns (" + ", ".join(f"{f.name}: {f.type}" for f in schema) + ")"
+    if schema is None:
+        return "no schema"
+    return "columns (" + ", ".join(f"{field.name}: {ColumnType(field)}" for field in schema) + ")"
 
 
 def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str | None]:

@@ -5,31 +5,54 @@ own conversions do not follow that rule. `pa.array` truncates 1.5 in an integer 
 of milliseconds, ignores unknown struct fields, and interprets a naive `datetime` as UTC. A "safe" cast rounds floats,
 drops the time of day from a timestamp, and parses text as numbers.
 
-There are two exceptions. Python numbers are rounded to fit a float32 or float16 column, because Python has no such
-types. The `timestamp` column of a record is rounded down to milliseconds, as in Kafka.
+There are two exceptions. The numbers in a row are rounded to fit a float32 or float16 column, because Python has no
+such types. The `timestamp` column of a record is rounded down to milliseconds, as in Kafka.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
+import pickle
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
 from functools import lru_cache, partial
+from itertools import groupby
 from numbers import Number
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.client.arguments import aware_datetime
+from rayqueue.client.decoding import to_declared, to_python, to_storage
 from rayqueue.client.serialization import Serializer, check_timestamp, timestamp_ms
 from rayqueue.client.tables import MetadataColumns
+from rayqueue.client.tensors import (
+    copy_items,
+    items_from_numpy,
+    join_lists,
+    join_tensors,
+    list_levels,
+    split_lists,
+    split_tensors,
+)
 from rayqueue.errors import SchemaMismatch, SerializationError
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, data_fields, leaf_types, nulls, plain_type
+from rayqueue.protocol.column_types import (
+    UUID,
+    ColumnType,
+    children_of,
+    is_list,
+    is_text_or_bytes,
+    validity,
+    with_children,
+    with_fields,
+)
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, data_fields, declared_type, leaf_types, nulls
 
 # The exceptions with which Arrow and the converters of this module reject a value.
 CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, OverflowError)
@@ -40,6 +63,7 @@ _MICROSECONDS_PER_UNIT = {"s": 1_000_000, "ms": 1000, "us": 1, "ns": 1}
 _UNITS_PER_DAY = {"s": 86_400, "ms": 86_400 * 10**3, "us": 86_400 * 10**6, "ns": 86_400 * 10**9}
 # The smallest magnitude that is rounded to infinity.
 _OVERFLOW_THRESHOLDS = {pa.float16(): 2.0**16 - 2.0**4, pa.float32(): 2.0**128 - 2.0**103}
+_BOOL8 = "arrow.bool8"
 _NUMPY_NAT = -(2**63)
 _SCALAR_TYPES = frozenset({int, float, str, bytes, bool, type(None)})
 _IMMUTABLE_TYPES = (date, time, timedelta, str, bytes, pa.Scalar, pa.Array, pa.ChunkedArray, Number)
@@ -47,41 +71,71 @@ _UNNAMED_INDEX_PREFIX = "__index_level_"
 _MAX_CACHED_NULL_ROWS = 64 * 1024
 
 
-def _is_list(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
-
-
-def _is_text_or_bytes(kind: pa.DataType) -> bool:
-    types = pa.types
-    is_text = types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind)
-    is_bytes = types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
-    return bool(is_text or is_bytes or types.is_fixed_size_binary(kind))
-
-
 # Python values
 
 
-def exact_array(values: Sequence[Any], kind: pa.DataType | None) -> pa.Array:
+class _Encoded(NamedTuple):
+    """A value that is already an Arrow array with one row, because `pa.array` would visit each of its items."""
+
+    row: pa.Array
+
+
+def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType | None) -> pa.Array:
     """Converts Python values to an Arrow array without changing any of them.
 
     Args:
-        values: The values. None is null. A map is a dict or a list of pairs. In a timestamp column with a time zone, a
-            naive `datetime` is in local time and a naive `pandas.Timestamp` is in UTC.
-        kind: The type of the array, or None to let Arrow infer it.
+        values: The values. None is null. A map is a dict or a list of pairs. A list or a tensor is a NumPy array or
+            nested lists. In a timestamp column with a time zone, a naive `datetime` is in local time and a naive
+            `pandas.Timestamp` is in UTC.
+        kind: The storage type of the array, the declared type of its column, or None to let Arrow infer the type.
+
+    Returns:
+        An array of the storage type.
 
     Raises:
         Exception: One of `CONVERSION_ERRORS`, if a value does not fit the type or would change.
     """
-    convert = None if kind is None else _converter(kind)
+    if kind is None:
+        return pa.array(values)
+    column = kind if isinstance(kind, ColumnType) else _plain_column(kind)
+    convert = _converter(column)
     if convert is not None:
         values = [None if value is None else convert(value) for value in values]
-    return pa.array(values, kind)
+    return _build_array(values, column.storage)
 
 
 @lru_cache(maxsize=1024)
-def _converter(kind: pa.DataType) -> _Converter | None:
-    """Returns a function that checks and prepares a non-null value for `pa.array`, or None if Arrow needs none."""
-    types = pa.types
+def _plain_column(kind: pa.DataType) -> ColumnType:
+    return ColumnType(pa.field("", kind))
+
+
+def _has_encoded(values: Iterable[Any]) -> bool:
+    return _Encoded in map(type, values)
+
+
+def _build_array(values: Sequence[Any], kind: pa.DataType) -> pa.Array:
+    """Returns the array for the results of a converter."""
+    if not kind.num_fields or not _has_encoded(values):
+        return pa.array(values, kind)
+    parts = []
+    for is_encoded, group in groupby(values, lambda value: type(value) is _Encoded):
+        run = list(group)
+        parts += [value.row for value in run] if is_encoded else [pa.array(run, kind)]
+    return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
+
+
+@lru_cache(maxsize=4096)
+def _converter(column: ColumnType) -> _Converter | None:
+    """Returns a function that checks and prepares a non-null value for `_build_array`, or None if none is needed."""
+    types, kind = pa.types, column.storage
+    if column.tensor is not None:
+        return partial(_to_tensor, column)
+    if column.is_pickled:
+        return _to_pickle
+    if column.extension == UUID:
+        return lambda value: value.bytes if isinstance(value, uuid.UUID) else value
+    if column.extension == _BOOL8 and kind == pa.int8():
+        return lambda value: int(value) if isinstance(value, (bool, np.bool_)) else _to_integer(value)
     if types.is_integer(kind):
         return _to_integer
     if kind in _OVERFLOW_THRESHOLDS:
@@ -94,14 +148,12 @@ def _converter(kind: pa.DataType) -> _Converter | None:
         return _to_date
     if types.is_time(kind) or types.is_duration(kind):
         return partial(_to_time_or_duration, kind)
-    if _is_list(kind):
-        if kind.value_type in _OVERFLOW_THRESHOLDS:
-            return partial(_to_narrow_float_list, _OVERFLOW_THRESHOLDS[kind.value_type], kind.value_type.byte_width)
-        return partial(_to_list, _converter(kind.value_type))
+    if is_list(kind):
+        return partial(_to_list, kind, _converter(column.children[0]), list_levels(column.children[0]))
     if types.is_struct(kind):
-        return partial(_to_struct, {field.name: _converter(field.type) for field in kind})
+        return partial(_to_struct, kind, {child.field.name: _converter(child) for child in column.children})
     if types.is_map(kind):
-        return partial(_to_map, _converter(kind.key_type), _converter(kind.item_type))
+        return partial(_to_map, kind, *map(_converter, column.children[0].children))
     return None
 
 
@@ -121,19 +173,6 @@ def _to_narrow_float(threshold: float, value: Any) -> Any:
     if isinstance(value, (float, int, np.number)) and threshold <= abs(float(value)) < math.inf:
         raise ValueError(f"{value} is so large that it would become infinite")
     return value
-
-
-def _to_narrow_float_list(threshold: float, width: int, values: Any) -> Any:
-    """Checks the norm of the list first, because checking each value of an embedding would be slow."""
-    if isinstance(values, np.ndarray):
-        if type(values) is np.ndarray and values.dtype.kind == "f" and values.itemsize <= width:
-            return values
-        values = values.tolist()
-    try:
-        in_range = math.hypot(*_to_list(None, values)) < threshold
-    except TypeError:  # The list contains a null, or a value that the check below rejects.
-        in_range = False
-    return values if in_range else _to_list(partial(_to_narrow_float, threshold), values)
 
 
 def _to_decimal(step: Decimal, context: Context, value: Any) -> Any:
@@ -202,32 +241,100 @@ def _to_date(value: Any) -> Any:
     return value
 
 
-def _to_list(convert: _Converter | None, values: Any) -> Any:
+def _to_pickle(value: Any) -> bytes:
+    try:
+        return pickle.dumps(value)
+    except Exception as error:  # The `__reduce__` method of an object can raise anything.
+        raise TypeError(f"pickling raised {error!r}") from error
+
+
+def _to_tensor(column: ColumnType, value: Any) -> _Encoded:
+    tensor = column.tensor
+    assert tensor is not None
+    if isinstance(value, np.ma.MaskedArray):  # NumPy would drop the mask.
+        value = value.tolist()
+    # With the dtype `object`, NumPy does not round the numbers of a list to a common type.
+    array = np.array(value, object) if isinstance(value, (list, tuple)) else np.asarray(value)
+    items = items_from_numpy(array, tensor.item_type)
+    if tensor.dtype.kind == "U":
+        if (array.astype(tensor.dtype) != array.astype(object)).any():
+            raise ValueError(f"expected strings of at most {tensor.dtype.itemsize // 4} characters")
+        items = copy_items(array, tensor.item_type, tensor.dtype)
+    elif array.dtype == tensor.dtype and array.dtype.kind in "mM":
+        items = copy_items(array, tensor.item_type, tensor.dtype)
+    elif items is None:
+        items = exact_array(list(array.flat) if array.dtype.kind in "mM" else array.ravel().tolist(), tensor.item_type)
+    row = join_tensors(items, np.array([array.shape], np.int64), column)
+    if items.null_count or not len(items):  # The dimensions of an empty array can be too large.
+        tensor.split(row)
+    return _Encoded(row)
+
+
+def _to_list(kind: pa.DataType, convert: _Converter | None, levels: list[ColumnType], values: Any) -> Any:
+    """Converts a list. `levels` is the item type, followed by its own item types if it is a list."""
     if type(values) is not list:
         if isinstance(values, (str, bytes, Mapping)):
             raise TypeError(f"expected a list, not {type(values).__name__}")
         if isinstance(values, np.ma.MaskedArray):  # Arrow would ignore the mask.
             values = values.tolist()
-    return values if convert is None else [_apply(convert, value) for value in values]
+        elif isinstance(values, np.ndarray):
+            is_plain = values.ndim == len(levels) and not levels[-1].extension
+            if is_plain and (items := items_from_numpy(values, levels[-1].storage)) is not None:
+                return _Encoded(join_lists(items, np.array([values.shape], np.int64), kind))
+            if kind.value_type in _OVERFLOW_THRESHOLDS:
+                values = values.tolist()
+    if convert is None or _fits_narrow_floats(values, levels[0]):
+        return values
+    converted = [_apply(convert, value) for value in values]
+    if not (levels[0].children and _has_encoded(converted)):
+        return converted
+    return _Encoded(join_lists(_build_array(converted, kind.value_type), np.array([[len(converted)]]), kind))
 
 
-def _to_struct(converters: dict[str, _Converter | None], value: Any) -> dict[str, Any]:
-    fields = dict(_pairs(value))
-    if len(fields) < len(value):
+def _fits_narrow_floats(values: Any, item: ColumnType) -> bool:
+    """Checks the norm of a list of float32 or float16 values, because checking each value of an embedding is slow."""
+    threshold = _OVERFLOW_THRESHOLDS.get(item.storage)
+    try:
+        return threshold is not None and isinstance(values, (list, tuple)) and math.hypot(*values) < threshold
+    except TypeError:  # The list contains a null, or a value that the item's converter rejects.
+        return False
+
+
+def _to_struct(kind: pa.StructType, converters: dict[str, _Converter | None], value: Any) -> Any:
+    pairs = _pairs(value)
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
         raise ValueError("a field occurs twice")
     unknown = fields.keys() - converters.keys()
     if unknown:
         raise ValueError(f"the struct has no field {min(map(str, unknown))!r}")
-    return {name: _apply(converters[name], item) for name, item in fields.items()}
+    fields = {name: _apply(converters[name], item) for name, item in fields.items()}
+    if not _has_encoded(fields.values()):
+        return fields
+    return _Encoded(_build_struct([[fields.get(field.name)] for field in kind], kind))
 
 
-def _to_map(convert_key: _Converter | None, convert_item: _Converter | None, value: Any) -> list[tuple[Any, Any]]:
-    return [(_apply(convert_key, key), _apply(convert_item, item)) for key, item in _pairs(value)]
+def _to_map(kind: pa.MapType, convert_key: _Converter | None, convert_item: _Converter | None, value: Any) -> Any:
+    pairs = [(_apply(convert_key, key), _apply(convert_item, item)) for key, item in _pairs(value)]
+    if not any(map(_has_encoded, pairs)):
+        return pairs
+    if any(key is None for key, _ in pairs):
+        raise ValueError("the key of a map cannot be None")
+    entries = _build_struct(list(zip(*pairs, strict=True)), kind.field(0).type)
+    offsets = pa.py_buffer(np.array([0, len(pairs)], np.int32))
+    return _Encoded(pa.Array.from_buffers(kind, 1, [None, offsets], children=[entries]))
+
+
+def _build_struct(columns: Sequence[Sequence[Any]], kind: pa.StructType) -> pa.Array:
+    children = [_build_array(values, field.type) for values, field in zip(columns, kind, strict=True)]
+    return pa.Array.from_buffers(kind, len(children[0]), [None], children=children)
 
 
 def _pairs(value: Any) -> Any:
     if isinstance(value, Mapping):
         return value.items()
+    if getattr(value, "dtype", None) == np.object_ or isinstance(value, (Iterator, MappingView)):
+        value = list(value)
     if not isinstance(value, (list, tuple)):
         raise TypeError(f"expected a dict or a list of pairs, not {type(value).__name__}")
     for pair in value:
@@ -249,11 +356,11 @@ class RowValidator:
 
     def __init__(self, schema: pa.Schema, topic: str) -> None:
         self._topic = topic
-        self._types = {field.name: field.type for field in data_fields(schema)}
-        self._checks = [(name, schema.field(name).nullable, _size_check(kind)) for name, kind in self._types.items()]
+        self._types = {field.name: declared_type(field) for field in data_fields(schema)}
+        self._checks = [(name, column.field.nullable, _value_check(column)) for name, column in self._types.items()]
 
     def validate(self, row: Any) -> tuple[dict[str, Any], int]:
-        """Returns a deep copy of the row and its approximate size in bytes.
+        """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
 
         Raises:
             SchemaMismatch: The row is not a dict, or a column is unknown, is missing or has another type.
@@ -273,12 +380,10 @@ class RowValidator:
         for name, nullable, check in self._checks:
             value = copy.get(name)
             try:
-                if type(value) not in _SCALAR_TYPES:
-                    value = copy[name] = _snapshot(value)
-                    if not nullable and exact_array([value], self._types[name]).null_count:  # For example, NaT.
-                        value = None
                 if value is not None:
-                    size += check(value)
+                    value, value_size = check(value)
+                    copy[name] = value
+                    size += value_size
             except (*CONVERSION_ERRORS, RecursionError) as error:
                 raise SchemaMismatch(
                     f"Column {name!r} of topic {self._topic!r} has type {self._types[name]} and cannot store this "
@@ -290,32 +395,38 @@ class RowValidator:
 
     def to_columns(self, rows: Sequence[Mapping[str, Any]]) -> list[pa.Array]:
         """Converts validated rows to the topic's columns, without `timestamp`."""
-        columns = []
-        for name, kind in self._types.items():
-            convert = pa.array if pa.types.is_integer(kind) else exact_array  # Integers need no second check.
-            columns.append(convert([row.get(name) for row in rows], kind))
-        return columns
+        return [_build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
 
 
-def _size_check(kind: pa.DataType) -> Callable[[Any], int]:
-    """Returns a function that validates a value and returns its size. Common values need no call into Arrow."""
-    types = pa.types
+def _value_check(column: ColumnType) -> Callable[[Any], tuple[Any, int]]:
+    """Returns a function that validates a value, and returns a copy for `_build_array` and its size.
 
-    def convert(value: Any) -> int:
-        if isinstance(value, bool) and not types.is_boolean(kind):
+    The copy is None if the value is stored as null, as NaT is. Common values need no call into Arrow.
+    """
+    types, kind, prepare = pa.types, column.storage, _converter(column)
+
+    def convert(value: Any) -> tuple[Any, int]:
+        prepared = _apply(prepare, value)
+        if isinstance(value, bool) and not (types.is_boolean(kind) or column.is_pickled or column.extension == _BOOL8):
             raise TypeError("a bool is not a number")
-        return int(exact_array([value], kind).nbytes)
+        if type(prepared) is _Encoded:
+            return prepared, prepared.row.get_total_buffer_size()
+        prepared = _snapshot(prepared)
+        row = pa.array([prepared], kind)
+        return None if row.null_count else prepared, row.nbytes
 
+    if column.is_pickled:
+        return convert
     if types.is_integer(kind):
         bits = kind.bit_width
         low, high = (-(1 << bits - 1), 1 << bits - 1) if types.is_signed_integer(kind) else (0, 1 << bits)
-        return lambda value: 8 if type(value) is int and low <= value < high else convert(value)
+        return lambda value: (value, 8) if type(value) is int and low <= value < high else convert(value)
     if types.is_float64(kind):
-        return lambda value: 8 if type(value) is float else convert(value)
+        return lambda value: (value, 8) if type(value) is float else convert(value)
     if types.is_string(kind) or types.is_large_string(kind):
-        return lambda value: len(value) if type(value) is str and value.isascii() else convert(value)
+        return lambda value: (value, len(value)) if type(value) is str and value.isascii() else convert(value)
     if types.is_binary(kind) or types.is_large_binary(kind):
-        return lambda value: len(value) if type(value) is bytes or type(value) is bytearray else convert(value)
+        return lambda value: (value, len(value)) if type(value) is bytes else convert(value)
     return convert
 
 
@@ -341,35 +452,123 @@ def _snapshot(value: Any) -> Any:
 # Arrow columns
 
 
-def cast_column(column: pa.ChunkedArray, field: pa.Field, topic: str) -> pa.ChunkedArray:
-    """Casts a column to the type of a field if no value changes.
+def cast_column(values: pa.ChunkedArray, field: pa.Field, target: ColumnType, topic: str) -> pa.ChunkedArray:
+    """Casts a column to the storage type of a topic's column if no value changes.
 
-    Numbers convert to other numeric types, and text and bytes convert to each other. Dictionaries are decoded, tensors
-    become nested lists, and a column of nulls converts to any type.
+    Numbers convert to other numeric types, and text and bytes convert to each other. Tensors and nested lists convert
+    to each other. An extension type converts to and from its storage type. A column of nulls converts to any type.
+
+    Args:
+        values: The column.
+        field: The column's field, whose metadata can name an extension type.
+        target: The type of the topic's column.
+        topic: The topic's name, for error messages.
 
     Raises:
-        SchemaMismatch: The types are incompatible, a value would change, or the field does not allow nulls.
+        SchemaMismatch: The types are incompatible, a value would change, or the topic's column does not allow nulls.
     """
-    source = column.type
-    if source != field.type:
-        try:
-            column = _cast(column, field.type)
-        except (pa.ArrowException, OverflowError) as error:
-            raise SchemaMismatch(
-                f"Cannot convert column {field.name!r} from {source} to {field.type} for topic {topic!r} "
-                f"({str(error).splitlines()[0]}). Cast the column, or create a topic with its type."
-            ) from error
+    source: Any = field.type
+    try:
+        if target.has_extension or (field.type != target.storage and _has_encoding(field)):
+            if pa.types.is_dictionary(values.type):
+                values = _decode_dictionary(values)
+            source = ColumnType(field.with_type(values.type))
+            chunks = values.chunks or [pa.nulls(0, values.type)]
+            values = pa.chunked_array([_rearrange(to_storage(chunk, source), source, target) for chunk in chunks])
+        if values.type != target.storage:
+            values = _cast(values, target.storage)
+        if target.has_extension:
+            for chunk in values.chunks:
+                target.check_tensors(chunk)
+    except CONVERSION_ERRORS as error:
+        raise SchemaMismatch(
+            f"Cannot convert column {field.name!r} from {source} to {target} for topic {topic!r} "
+            f"({str(error).splitlines()[0]}). Cast the column, or create a topic with its type."
+        ) from error
     # This check follows the cast, because the null count of a dictionary column omits nulls in the dictionary.
-    if not field.nullable and column.null_count:
+    if not target.field.nullable and values.null_count:
         raise SchemaMismatch(f"Column {field.name!r} contains nulls, but it is not nullable in topic {topic!r}.")
-    return column
+    return values
+
+
+def _has_encoding(field: pa.Field, is_nested: bool = False) -> bool:
+    """Returns whether a field may contain an extension type or a nested dictionary, which `_cast` does not handle."""
+    kind = field.type
+    if isinstance(kind, pa.BaseExtensionType) or any(key.endswith(b":name") for key in field.metadata or ()):
+        return True
+    if pa.types.is_dictionary(kind):
+        return is_nested or _has_encoding(pa.field("", kind.value_type))
+    return any(_has_encoding(kind.field(index), True) for index in range(kind.num_fields))
+
+
+def _rearrange(array: pa.Array, source: ColumnType, target: ColumnType, is_entries: bool = False) -> pa.Array:
+    """Converts the storage of `source` to the layout that the extension types of `target` require.
+
+    The leaves keep their types, so the caller must still cast the result. The fields of a struct are matched by name,
+    unless the struct contains the entries of a map.
+    """
+    if pa.types.is_null(array.type) or not (source.has_extension or target.has_extension):
+        return array
+    if source.is_pickled and target.is_pickled:
+        return array
+    if source.is_pickled and not source.is_opaque or target.is_pickled and source.has_pickles:
+        raise TypeError("Python objects can be written only to a column of Python objects")
+    if target.is_pickled:  # Ray Data infers the type of each block, so some blocks of objects have other types.
+        return exact_array(to_python(array, source), target)
+    if source.tensor and target.tensor:
+        if (source.tensor.shape, source.tensor.axes) == (target.tensor.shape, target.tensor.axes):
+            return array
+    elif source.extension and target.extension:
+        if (source.extension, source.metadata) != (target.extension, target.metadata):
+            raise TypeError("the extension types differ")
+    elif target.tensor and len(list_levels(source)) - 1 != target.tensor.ndim:
+        return array  # The values can only be the storage of the tensors.
+    elif source.tensor and pa.types.is_struct(target.storage):
+        return array
+
+    rows = array.drop_null() if array.null_count else array
+    if source.tensor or target.tensor:
+        rows = _rearrange_tensors(rows, source, target)
+    elif source.children and _type_family(source.storage) == _type_family(target.storage):
+        targets = target.children
+        if pa.types.is_struct(rows.type) and not is_entries:
+            by_name = {child.field.name: child for child in targets}
+            targets = [by_name.get(child.field.name, child) for child in source.children]
+        children = list(
+            map(partial(_rearrange, is_entries=pa.types.is_map(rows.type)), children_of(rows), source.children, targets)
+        )
+        fields = [old.storage_field.with_type(new.type) for old, new in zip(source.children, children, strict=True)]
+        rows = with_children(rows, with_fields(rows.type, fields), children)
+    else:
+        return array
+    if not array.null_count:
+        return rows
+    is_valid = validity(array)
+    return rows.take(pa.array(np.cumsum(is_valid) - 1, mask=~is_valid))
+
+
+def _rearrange_tensors(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    if source.tensor is not None:
+        items, shapes = split_tensors(rows, source.tensor)
+    else:
+        assert target.tensor is not None
+        if list_levels(source)[-1].is_pickled:
+            raise TypeError("a tensor cannot contain Python objects")
+        items, shapes = split_lists(rows, target.tensor.ndim, target.tensor.value_shape)
+    if target.tensor is not None:
+        return join_tensors(items, shapes, target)
+    # Tensors store NaT as a number, which a list would return as a time.
+    has_times = pa.types.is_timestamp(items.type) or pa.types.is_duration(items.type)
+    if has_times and pc.any(pc.equal(items.cast(pa.int64()), _NUMPY_NAT)).as_py():
+        raise ValueError("a tensor contains NaT")
+    if target.has_extension or (source.tensor and source.tensor.dtype.kind == "U"):
+        raise TypeError("the types are incompatible")
+    return join_lists(items, shapes, target.storage)
 
 
 def _cast(column: pa.ChunkedArray, target: pa.DataType) -> pa.ChunkedArray:
     if pa.types.is_dictionary(column.type):
         column = _decode_dictionary(column)
-    elif isinstance(column.type, pa.BaseExtensionType):
-        column = pa.chunked_array([_unwrap_extension(chunk) for chunk in column.chunks], plain_type(column.type))
     resolved = _resolve_null_types(column.type, target)
     if resolved != column.type:
         column = column.cast(resolved)
@@ -388,7 +587,7 @@ def _type_family(kind: pa.DataType) -> str:
     types = pa.types
     if types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind):
         return "number"
-    if _is_text_or_bytes(kind):
+    if is_text_or_bytes(kind):
         return "text"
     if types.is_timestamp(kind) and kind.tz is not None:
         return "instant"
@@ -396,7 +595,7 @@ def _type_family(kind: pa.DataType) -> str:
         return "local time"
     if types.is_time(kind):
         return "time of day"
-    return "list" if _is_list(kind) else str(kind.id)
+    return "list" if is_list(kind) else str(kind.id)
 
 
 def _decode_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -406,31 +605,6 @@ def _decode_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
         return column.cast(kind)
     # Arrow cannot `take` from views, which Polars uses for its categories.
     return pa.chunked_array([chunk.dictionary.cast(plain).take(chunk.indices) for chunk in column.chunks], plain)
-
-
-def _unwrap_extension(column: pa.ExtensionArray) -> pa.Array:
-    """Returns the values of an extension column with the type `plain_type(column.type)`."""
-    storage, plain = column.storage, plain_type(column.type)
-    permutation = getattr(column.type, "permutation", None)
-    if permutation and permutation != sorted(permutation):
-        raise pa.ArrowInvalid("the dimensions of the tensors are permuted")
-    if pa.types.is_struct(storage.type) and not pa.types.is_struct(plain):
-        storage = pc.struct_field(storage, "data")
-    items = storage.flatten() if _is_list(storage.type) else storage
-    # Tensors store NaT as a number, which would be read back as a time.
-    has_times = pa.types.is_timestamp(items.type) or pa.types.is_duration(items.type)
-    if has_times and pc.any(pc.equal(items.cast(pa.int64()), _NUMPY_NAT)).as_py():
-        raise pa.ArrowInvalid("a tensor contains NaT")
-    if storage.type == plain:
-        return storage
-    # The storage has one flat list for each tensor, regardless of the number of dimensions.
-    shape = column.type.shape
-    size = math.prod(shape)
-    flat = storage.cast(pa.list_(storage.type.value_type, size))
-    values = flat.values.slice(flat.offset * size, len(flat) * size)
-    for length in reversed(shape[1:]):
-        values = pa.FixedSizeListArray.from_arrays(values, length)
-    return pa.FixedSizeListArray.from_arrays(values, type=plain, mask=flat.is_null() if flat.null_count else None)
 
 
 def _resolve_null_types(source: pa.DataType, target: pa.DataType) -> pa.DataType:
@@ -447,7 +621,7 @@ def _resolve_null_types(source: pa.DataType, target: pa.DataType) -> pa.DataType
     if types.is_map(source) and types.is_map(target):
         key_type = _resolve_null_types(source.key_type, target.key_type)
         return pa.map_(key_type, _resolve_null_types(source.item_type, target.item_type))
-    if _is_list(source) and _is_list(target):
+    if is_list(source) and is_list(target):
         item = source.value_field.with_type(_resolve_null_types(source.value_type, target.value_type))
         if types.is_fixed_size_list(source):
             return pa.list_(item, source.list_size)
@@ -458,18 +632,14 @@ def _resolve_null_types(source: pa.DataType, target: pa.DataType) -> pa.DataType
 def _converts_text(source: pa.DataType, target: pa.DataType) -> bool:
     """Returns whether a cast would parse or format text at any level of nesting."""
     types = pa.types
-    if types.is_dictionary(source):
-        return _converts_text(source.value_type, target)
-    if isinstance(source, pa.BaseExtensionType):
-        return _converts_text(source.storage_type, target)
     if types.is_struct(source) and types.is_struct(target):
         targets = {field.name: field.type for field in target}
         return any(_converts_text(field.type, targets[field.name]) for field in source if field.name in targets)
     if types.is_map(source) and types.is_map(target):
         return _converts_text(source.key_type, target.key_type) or _converts_text(source.item_type, target.item_type)
-    if _is_list(source) and _is_list(target):
+    if is_list(source) and is_list(target):
         return _converts_text(source.value_type, target.value_type)
-    return _is_text_or_bytes(source) != _is_text_or_bytes(target)
+    return is_text_or_bytes(source) != is_text_or_bytes(target)
 
 
 def _may_lose_digits(source: pa.DataType, target: pa.DataType) -> bool:
@@ -499,7 +669,7 @@ def _equal_columns(left: pa.ChunkedArray, right: pa.ChunkedArray) -> bool:
         entries = pa.list_(kind.field(0))
         return _equal_columns(left.cast(entries), right.cast(entries))
     # A cast never changes the length of a list, so comparing the items is enough.
-    return _is_list(kind) and _equal_columns(pc.list_flatten(left), pc.list_flatten(right))
+    return is_list(kind) and _equal_columns(pc.list_flatten(left), pc.list_flatten(right))
 
 
 # Tables
@@ -529,6 +699,7 @@ class TableConverter:
         self._fields = {field.name: field for field in schema}
         self._metadata_columns = MetadataColumns.beside(schema.names[:-1])
         self._timestamp_column = self._metadata_columns.timestamp
+        self._types = {field.name: declared_type(field) for field in schema}
         self._topic = topic
         self._typed = typed
         self._key_serializer = None if typed else key_serializer
@@ -562,7 +733,9 @@ class TableConverter:
             if name == self._timestamp_column:
                 arrays.append(self._timestamps(column, rows, now_ms))
             elif column is not None:
-                arrays.append(_combine_chunks(cast_column(column, field, self._topic)))
+                # The key of an untyped topic can come from a column with another name.
+                given = table.field(name) if self._typed else pa.field(name, column.type)
+                arrays.append(_combine_chunks(cast_column(column, given, self._types[name], self._topic)))
             elif field.nullable:
                 cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
                 arrays.append(_cached_nulls(rows, name) if cached else nulls(rows, field.type))
@@ -611,12 +784,12 @@ class TableConverter:
                     )
 
     def _from_arrays(
-        self, columns: list[tuple[Any, Any]], convert: Callable[[Any, pa.DataType | None], pa.Array]
+        self, columns: list[tuple[Any, Any]], convert: Callable[[Any, ColumnType | None], pa.Array]
     ) -> pa.Table:
         """Builds a table from named columns. `convert` receives each column and its type in the topic, or None."""
-        names, arrays = [str(name) for name, _ in columns], []
+        names, arrays, fields = [str(name) for name, _ in columns], [], []
         for name, (_, column) in zip(names, columns, strict=True):
-            kind = self._fields[name].type if name in self._fields else None
+            kind = self._types.get(name)
             try:
                 arrays.append(convert(column, None if name == self._timestamp_column else kind))
             except CONVERSION_ERRORS as error:
@@ -624,9 +797,14 @@ class TableConverter:
                 raise SchemaMismatch(
                     f"Cannot convert column {name!r} to {target} for topic {self._topic!r}: {error}"
                 ) from error
+            if kind is not None and kind.has_pickles:  # The field marks the values as already pickled.
+                fields.append(kind.to_field())
+                arrays[-1] = to_declared(pa.chunked_array(arrays[-1:]), kind)
+            else:
+                fields.append(pa.field(name, arrays[-1].type))
         if len(set(map(len, arrays))) > 1:
             raise SchemaMismatch(f"The columns differ in length: {dict(zip(names, map(len, arrays), strict=True))}.")
-        return pa.Table.from_arrays(arrays, names)
+        return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
 
     def _from_pandas(self, frame: Any, key_column: str | None) -> pa.Table:
         columns = list(frame.items())
@@ -639,31 +817,37 @@ class TableConverter:
         return self._from_arrays(columns, self._from_series)
 
     @staticmethod
-    def _from_series(series: Any, kind: pa.DataType | None) -> pa.Array:
-        if series.dtype != np.object_ or kind is None:
+    def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
+        if column is not None and column.has_pickles:
+            return exact_array(list(series), column)
+        if series.dtype != np.object_ or column is None:
             # Without the copy, Arrow would share memory that the caller may change before it is sent.
             return pa.array(series.copy(deep=True), from_pandas=True)
+        kind = column.storage
         leaves = leaf_types(kind)
-        needs_type = _contains_map(kind) or any(map(pa.types.is_temporal, leaves))
+        needs_type = _contains_map(kind) or any(map(pa.types.is_temporal, leaves)) or column.has_extension
+        needs_type = needs_type or (is_list(kind) and any(getattr(value, "ndim", 0) > 1 for value in series))
         if not needs_type and not (pa.types.is_nested(kind) and any(map(pa.types.is_floating, leaves))):
             return pa.array(series, from_pandas=True)
-        # Arrow's inference would not recognize maps, would truncate times to the type of the first one, and would turn
-        # a NaN inside a list into null.
+        # Arrow's inference would not recognize maps and tensors, would truncate times to the type of the first one,
+        # and would turn a NaN inside a list into null.
         values = [None if missing else value for missing, value in zip(series.isna(), series, strict=True)]
-        return exact_array(values, kind if needs_type else None)
+        return exact_array(values, column if needs_type else None)
 
     @staticmethod
-    def _from_numpy(array: np.ndarray[Any, Any], kind: pa.DataType | None) -> pa.Array:
+    def _from_numpy(array: np.ndarray[Any, Any], kind: ColumnType | None) -> pa.Array:
         if array.ndim == 0:
             raise ValueError("the array has no dimensions")
         if array.dtype == np.object_:
             return exact_array(array.tolist(), kind)
+        if kind is not None and (kind.has_pickles or (kind.tensor and array.dtype.kind in "mMU")):
+            return exact_array(list(array), kind)
         flat = array.reshape(-1)
         if array.dtype.kind in "SU":  # Arrow would end each string at its first zero byte.
             values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
         else:
             values = pa.array(flat.astype(flat.dtype.newbyteorder("=")))  # This also copies the data.
-        if pa.types.is_timestamp(values.type) and kind is not None and getattr(leaf_types(kind)[0], "tz", None):
+        if pa.types.is_timestamp(values.type) and kind is not None and getattr(leaf_types(kind.storage)[0], "tz", None):
             values = values.cast(pa.timestamp(values.type.unit, "UTC"))  # NumPy has no time zones.
         for length in reversed(array.shape[1:]):
             if length == 0:
@@ -707,7 +891,7 @@ class TableConverter:
         """Rejects a column that would need a serializer. Serializers apply only to a list of dicts."""
         for field in table.schema:
             kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
-            if self._serializer_of(field.name, key_column) and not (pa.types.is_null(kind) or _is_text_or_bytes(kind)):
+            if self._serializer_of(field.name, key_column) and not (pa.types.is_null(kind) or is_text_or_bytes(kind)):
                 raise SerializationError(
                     f"The {'value' if field.name == 'value' else 'key'}_serializer cannot be applied to column "
                     f"{field.name!r} ({kind}) of a table. Pass table.to_pylist(), or convert the column to bytes or "
@@ -749,7 +933,7 @@ class TableConverter:
         if name not in self._metadata_columns.computed:
             return False
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-        has_expected_type = _is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
+        has_expected_type = is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
         return bool(pa.types.is_null(kind) or has_expected_type(kind))
 
     def _move_key_column(self, columns: dict[str, pa.ChunkedArray], key_column: str) -> None:
@@ -765,7 +949,7 @@ class TableConverter:
             column = _decode_dictionary(column)
         if pa.types.is_integer(column.type):
             column = pa.chunked_array([_to_big_endian(chunk) for chunk in column.chunks], pa.binary())
-        columns["key"] = cast_column(column, DEFAULT_SCHEMA.field("key").with_name(key_column), self._topic)
+        columns["key"] = cast_column(column, pa.field(key_column, column.type), self._types["key"], self._topic)
 
     def _timestamps(self, column: pa.ChunkedArray | None, rows: int, now_ms: int) -> pa.Array:
         if column is None:
@@ -779,7 +963,9 @@ class TableConverter:
                 # Rounding in UTC avoids errors for local times that are ambiguous at the end of daylight saving time.
                 column = column.cast(pa.timestamp(column.type.unit, "UTC"))
                 column = pc.floor_temporal(column, unit="millisecond").cast(TIMESTAMP_TYPE)
-            column = cast_column(column, pa.field(self._timestamp_column, TIMESTAMP_TYPE), self._topic)
+            column = cast_column(
+                column, pa.field(self._timestamp_column, column.type), _plain_column(TIMESTAMP_TYPE), self._topic
+            )
         except (pa.ArrowException, SchemaMismatch) as error:
             raise SchemaMismatch(
                 f"Column {self._timestamp_column!r} sets the timestamps of the records in topic {self._topic!r}, but "

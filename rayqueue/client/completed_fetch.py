@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import repeat
+from itertools import chain, repeat
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -18,6 +18,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.decoding import to_python
+from rayqueue.client.serialization import decode_numpy
 from rayqueue.client.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
 from rayqueue.message import LazyMessage, Message
@@ -38,6 +40,8 @@ from rayqueue.protocol.batches import (
     read_records,
     unpack_entries,
 )
+from rayqueue.protocol.column_types import ColumnType
+from rayqueue.protocol.schemas import leaf_types
 from rayqueue.protocol.small_batches import Records
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
@@ -63,9 +67,11 @@ def resolve_deserializer(setting: Any, name: str) -> Deserializer | None:
         return msgspec.json.decode
     if setting == "utf-8":
         return bytes.decode
+    if setting == "numpy":
+        return decode_numpy
     if setting is None or callable(setting):
         return setting
-    raise ConfigError(f"{name} must be 'json', 'utf-8' or a function, not {setting!r}.")
+    raise ConfigError(f"{name} must be 'json', 'utf-8', 'numpy' or a function, not {setting!r}.")
 
 
 class CompletedFetch:
@@ -321,7 +327,10 @@ class DecodedBatches:
         """The deserialized keys, or the key column of a typed topic."""
         layout = self.layout
         if layout.typed:
-            return self._column(layout.key_column) if layout.key_column else [None] * len(self.offsets)
+            if not layout.key_column:
+                return [None] * len(self.offsets)
+            kind = layout.types[layout.key_column]
+            return [key for batch in self.batches for key in to_python(batch.column(layout.key_column), kind)]
         return self._deserialized(self.raw_keys, "key")
 
     @cached_property
@@ -330,10 +339,15 @@ class DecodedBatches:
         if not self.layout.typed:
             return self._deserialized(self.raw_values, "value")
         table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
-        if not self.layout.has_nanosecond_times:
+        types = self.layout.types
+        if not self.layout.has_nanosecond_times and not any(kind.has_pickles for kind in types.values()):
             with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
-                return table.to_pylist()
-        return _LazyColumn(partial(_convert_row, table), self._name, self.offsets)
+                columns = [
+                    list(chain.from_iterable(to_python(chunk, kind) for chunk in table.column(name).chunks))
+                    for name, kind in types.items()
+                ]
+                return [dict(zip(types, row, strict=True)) for row in zip(*columns, strict=True)]
+        return _LazyColumn(partial(_convert_row, table, types), self._name, self.offsets)
 
     @property
     def _name(self) -> str:
@@ -378,15 +392,16 @@ def _deserialize(deserializer: Deserializer, name: str, raw: list[bytes | None],
         raise SerializationError(f"The {name} deserializer failed on {len(data or b'')} bytes: {error}") from error
 
 
-def _convert_row(table: pa.Table, row: int) -> dict[str, Any]:
+def _convert_row(table: pa.Table, types: dict[str, ColumnType], row: int) -> dict[str, Any]:
     values = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         try:
-            _check_nanoseconds(column[row])
-            values[name] = column[row].as_py()
+            if pa.time64("ns") in leaf_types(column.type):
+                _check_nanoseconds(column[row])
+            (values[name],) = to_python(column.slice(row, 1).combine_chunks(), types[name])
         except CONVERSION_ERRORS as error:
             raise SerializationError(
-                f"Column {name!r} ({column.type}) has no Python value ({error}). Use consume_arrow() to read it."
+                f"Column {name!r} ({types[name]}) has no Python value ({error}). Use consume_arrow() to read it."
             ) from error
     return values
 

@@ -136,7 +136,7 @@ class ConsumerCore:
         self.config = config
         self.metadata = metadata
         self.scheduler = metadata.scheduler
-        self.subscriptions = SubscriptionState()
+        self.subscriptions = SubscriptionState(config.allow_pickle)
         self.fetcher = Fetcher(
             metadata,
             config,

@@ -8,9 +8,11 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.client.decoding import resolve
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import TopicConfig
 from rayqueue.net.addresses import format_address
+from rayqueue.protocol.column_types import ColumnType
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.groups import (
     NO_OFFSET,
@@ -20,7 +22,7 @@ from rayqueue.protocol.groups import (
     assigned_partitions,
 )
 from rayqueue.protocol.replica import LogDescription
-from rayqueue.protocol.schemas import data_fields, deserialize_schema
+from rayqueue.protocol.schemas import data_fields, declared_type, deserialize_schema
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
@@ -145,7 +147,7 @@ class TopicDescription:
             "replication_factor": self.replication_factor,
             "records": self.records,
             "size": self.size,
-            "schema": None if self.schema is None else {f.name: str(f.type) for f in self.schema},
+            "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
             "key_column": self.key_column,
             "configs": dict(self.configs),
             "overrides": list(self.overrides),
@@ -153,7 +155,7 @@ class TopicDescription:
         }
 
     def __repr__(self) -> str:
-        columns = ", ".join(f"{f.name}: {f.type}" for f in self.schema or ())
+        columns = ", ".join(f"{f.name}: {ColumnType(f)}" for f in self.schema or ())
         typed = f", schema=({columns})" if columns else ""
         keyed = f", key_column={self.key_column!r}" if self.key_column else ""
         overrides = {name: self.configs[name] for name in self.overrides if name in self.configs}
@@ -481,10 +483,17 @@ def _offset_line(offset: GroupOffset) -> str:
 
 
 def user_schema(topic: TopicInfo) -> pa.Schema | None:
-    """Returns the columns of a typed topic without the log's `timestamp`, or `None` for an untyped topic."""
+    """Returns the columns of a typed topic with opaque extension types, or `None` for an untyped topic."""
     if not topic.typed:
         return None
-    return pa.schema(data_fields(deserialize_schema(topic.schema)))
+    return pa.schema([declared_type(field).field for field in data_fields(deserialize_schema(topic.schema))])
+
+
+def _resolved_schema(topic: TopicInfo) -> pa.Schema | None:
+    """Returns the columns with their extension types. The type of Python objects is safe without values."""
+    if (schema := user_schema(topic)) is None:
+        return None
+    return pa.schema([resolve(ColumnType(f), pickled_values=True, pickled_metadata=False).field for f in schema])
 
 
 def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
@@ -493,7 +502,7 @@ def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
         name=topic.name,
         topic_id=topic.topic_id.hex(),
         partitions=[_describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
-        schema=user_schema(topic),
+        schema=_resolved_schema(topic),
         key_column=topic.key_column or None,
         configs=dict(sorted(topic.configs.items())),
         overrides=sorted(topic.overrides),

@@ -175,7 +175,7 @@ class ProducerCore:
     @staticmethod
     def _validate_row(topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], Any, int]:
         """Returns a copy of a typed topic's row, the value that determines its partition, and its size."""
-        row, size = topic.row_validator.validate(row)
+        copy, size = topic.row_validator.validate(row)
         if headers is not None:
             raise SchemaMismatch(
                 f"Topic {topic.name!r} is typed and does not support headers. Store them in a column instead."
@@ -183,7 +183,7 @@ class ProducerCore:
         if key is not None and key != row.get(topic.key_column):
             source = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
             raise SchemaMismatch(f"Topic {topic.name!r} is typed and {source}. Omit the key argument.")
-        return row, row.get(topic.partition_column), RECORD_OVERHEAD + size
+        return copy, copy.get(topic.partition_column), RECORD_OVERHEAD + size
 
     def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
         if size > topic.max_message_bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -54,7 +55,8 @@ def to_bytes(value: Any, role: str) -> bytes | None:
             raise SerializationError(f"The {role} is a str that is not valid Unicode: {error}") from error
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    hint = f" Convert it, or pass {role}_serializer='json' to the Producer." if role in ("key", "value") else ""
+    serializer = "numpy" if isinstance(value, np.ndarray) else "json"
+    hint = f" Convert it, or pass {role}_serializer={serializer!r} to the Producer." if role in ("key", "value") else ""
     raise SerializationError(f"A {role} must be bytes, str or None, not {type(value).__name__}.{hint}")
 
 
@@ -64,7 +66,7 @@ def make_serializer(setting: Any, role: str) -> Serializer | None:
     The function passes None through, so that a tombstone stays null. It raises only `SerializationError`.
 
     Args:
-        setting: None, "json", "utf-8", or a function that returns bytes, a str or None.
+        setting: None, "json", "utf-8", "numpy", or a function that returns bytes, a str or None.
         role: "key" or "value".
 
     Raises:
@@ -72,9 +74,10 @@ def make_serializer(setting: Any, role: str) -> Serializer | None:
     """
     if setting is None:
         return None
-    function = {"json": _to_json, "utf-8": _to_utf8}.get(setting) if isinstance(setting, str) else setting
+    named = {"json": _to_json, "utf-8": _to_utf8, "numpy": _encode_numpy}
+    function = named.get(setting) if isinstance(setting, str) else setting
     if not callable(function):
-        raise ConfigError(f"{role}.serializer must be 'json', 'utf-8' or a function, not {setting!r}.")
+        raise ConfigError(f"{role}.serializer must be 'json', 'utf-8', 'numpy' or a function, not {setting!r}.")
     return partial(_serialize, function, role)
 
 
@@ -112,6 +115,25 @@ def _to_utf8(value: Any) -> bytes:
     if not isinstance(value, str):
         raise TypeError(f"'utf-8' requires a str, not {type(value).__name__}.")
     return value.encode()
+
+
+def _encode_numpy(value: Any) -> bytes:
+    """Returns an array in NumPy's `.npy` format, which contains its dtype and its shape."""
+    if not isinstance(value, np.ndarray) or isinstance(value, np.ma.MaskedArray):
+        raise TypeError(f"'numpy' requires a NumPy array without a mask, not {type(value).__name__}.")
+    file = io.BytesIO()
+    np.lib.format.write_array(file, value, allow_pickle=False)
+    return file.getvalue()
+
+
+def decode_numpy(data: bytes) -> npt.NDArray[Any]:
+    """Returns a writable copy of an array in NumPy's `.npy` format. It never unpickles.
+
+    Raises:
+        ValueError: The bytes are not such an array, or the array contains Python objects.
+        MemoryError: The header declares an array that does not fit into memory.
+    """
+    return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
 
 
 # Timestamps and headers
@@ -237,6 +259,8 @@ def _value_sizes(column: pa.Array) -> npt.NDArray[np.int64]:
         return np.diff(value_offsets(column, np.int64))
     if types.is_list(kind) or types.is_large_list(kind) or types.is_map(kind):
         offsets = value_offsets(column, np.int64 if types.is_large_list(kind) else np.int32)
+        if types.is_primitive(column.values.type):  # This avoids a size for each pixel of an image.
+            return np.diff(offsets) * int(column.values.type.bit_width) // 8
         totals = np.concatenate([[0], np.cumsum(_value_sizes(column.values))]).astype(np.int64)
         return np.diff(totals[offsets])
     if types.is_struct(kind):

@@ -177,7 +177,8 @@ class SubscriptionState:
             starts with a new, empty dict.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, allow_pickle: bool = False) -> None:
+        self._allow_pickle = allow_pickle
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
@@ -188,7 +189,7 @@ class SubscriptionState:
         """Adds a partition that has no position yet."""
         layout = self._layouts.get(topic.name)
         if layout is None or layout.topic_id != topic.topic_id:
-            layout = self._layouts[topic.name] = TopicLayout(topic)
+            layout = self._layouts[topic.name] = TopicLayout(topic, self._allow_pickle)
         state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
         return state
 

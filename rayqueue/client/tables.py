@@ -7,13 +7,23 @@ import functools
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.decoding import resolve, to_declared, to_objects
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.protocol.batches import Offsets
+from rayqueue.protocol.column_types import CATEGORIES_KEY, ColumnType, category_class
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, deserialize_schema, leaf_types, metadata_column
+from rayqueue.protocol.schemas import (
+    DEFAULT_SCHEMA,
+    TIMESTAMP_TYPE,
+    declared_type,
+    deserialize_schema,
+    leaf_types,
+    metadata_column,
+)
 
 
 class MetadataColumns(NamedTuple):
@@ -55,6 +65,7 @@ DEFAULT_TABLE_SCHEMA = pa.schema(
 CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError)
 
 _MIN_CACHED_ROWS = 1024
+_MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
 
 
 class Projection(NamedTuple):
@@ -72,6 +83,10 @@ class Projection(NamedTuple):
 class TopicLayout:
     """The columns of a topic.
 
+    Args:
+        info: The topic's metadata.
+        allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
+
     Attributes:
         typed: Whether the topic has a user-defined schema.
         key_column: The key column of a typed topic, or "".
@@ -80,11 +95,10 @@ class TopicLayout:
         has_nanosecond_times: Whether a column contains the type `time64[ns]`, which Python cannot always represent.
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
         metadata_columns: The names of the metadata columns, which differ from `value_columns`.
-        table_schema: The schema of a table with all columns.
         schema_key: A value that is equal for topics whose tables can be concatenated.
     """
 
-    def __init__(self, info: TopicInfo) -> None:
+    def __init__(self, info: TopicInfo, allow_pickle: bool = False) -> None:
         self.topic = info.name
         self.topic_id = info.topic_id
         self.typed = info.typed
@@ -94,10 +108,22 @@ class TopicLayout:
         self.has_nanosecond_times = any(pa.time64("ns") in leaf_types(field.type) for field in self.log_schema)
         self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
         self.metadata_columns = MetadataColumns.beside(self.value_columns)
-        leading_fields = self.metadata_columns.fields()[:LEADING_COLUMNS]
-        self.table_schema = pa.schema([*leading_fields, *map(self.log_schema.field, self.value_columns)])
         self.schema_key = info.schema if self.typed else b""
         self._projections: dict[tuple[str, ...] | None, Projection] = {}
+        self._allow_pickle = allow_pickle
+
+    @functools.cached_property
+    def types(self) -> dict[str, ColumnType]:
+        """The declared types of `value_columns`. The first access runs the deserializers of their extension types."""
+        declared = (declared_type(self.log_schema.field(name)) for name in self.value_columns)
+        trusted = self._allow_pickle
+        return {kind.field.name: resolve(kind, pickled_values=trusted, pickled_metadata=trusted) for kind in declared}
+
+    @functools.cached_property
+    def table_schema(self) -> pa.Schema:
+        """The schema of a table with all columns."""
+        leading_fields = self.metadata_columns.fields()[:LEADING_COLUMNS]
+        return pa.schema([*leading_fields, *(kind.field for kind in self.types.values())])
 
     def project(self, columns: Sequence[str] | None) -> Projection:
         """Selects columns in the given order. None selects all.
@@ -195,7 +221,9 @@ class TableBuilder:
             elif field.name in constants:
                 arrays.append(self._constant(field, constants[field.name], len(rows.offsets)))
             else:
-                arrays.append(stored.column(field.name))  # type: ignore[union-attr]
+                column = stored.column(field.name)  # type: ignore[union-attr]
+                kind = rows.layout.types.get(field.name)
+                arrays.append(column if kind is None else to_declared(column, kind))
         return pa.Table.from_arrays(arrays, schema=projection.schema)
 
     def _offsets(self, offsets: range | Offsets) -> pa.Array:
@@ -226,30 +254,84 @@ def _repeat(value: Any, arrow_type: pa.DataType, count: int) -> pa.Array:
     return pa.repeat(pa.Array.from_buffers(arrow_type, 1, [None, ends, pa.py_buffer(text)])[0], count)
 
 
+def pandas_field(name: str, dtype: Any) -> pa.Field:
+    """Returns the Arrow field for a column of a Ray dataset whose blocks are pandas DataFrames.
+
+    Raises:
+        SchemaMismatch: The dtype does not determine an Arrow type.
+    """
+    import pandas as pd
+
+    advice = "Pass an Arrow schema, such as `ds.map_batches(lambda table: table, batch_format='pyarrow').schema()`."
+    if dtype == np.object_:
+        if pd.get_option("future.infer_string"):
+            raise SchemaMismatch(f"Column {name!r} has the pandas dtype object, which can contain any type. {advice}")
+        return pa.field(name, pa.string())  # Before pandas 3, this is the dtype of text.
+    try:
+        if hasattr(dtype, "element_shape"):  # Ray's tensor dtype needs a sample, because its arrays cannot be empty.
+            shapes = [[size or 1 + row for size in dtype.element_shape] for row in range(2)]
+            kind = pa.array(dtype.construct_array_type()([np.zeros(s, dtype.element_dtype) for s in shapes])).type
+        else:
+            kind = pa.array(pd.array([], dtype)).type
+    except (*CONVERSION_ERRORS, TypeError) as error:
+        raise SchemaMismatch(
+            f"Column {name!r} has the pandas dtype {dtype}, which has no Arrow type. {advice}"
+        ) from error
+    if isinstance(dtype, pd.CategoricalDtype) and category_class(kind.value_type) is not None:
+        categories = msgspec.json.encode(dtype.categories.tolist())
+        if dtype.ordered or len(categories) <= _MAX_UNORDERED_CATEGORIES_BYTES:
+            return pa.field(name, kind, metadata={CATEGORIES_KEY: categories})
+    return pa.field(name, kind)
+
+
 def to_dataframe(table: pa.Table) -> Any:
     """Converts a table to a `pandas.DataFrame` without changing a value.
 
     Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
     it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
-    nullable dtypes, and the affected nested columns hold Python objects.
+    nullable dtypes, and the affected nested columns hold Python objects. So do extension types without a pandas dtype.
+    A column of tensors holds one NumPy array for each row.
 
     Raises:
         SerializationError: pandas cannot represent a value.
     """
     import pandas as pd  # The import takes a second, and many consumers do not need it.
 
+    objects = {}
     try:
+        for index, field in enumerate(table.schema):
+            kind, column = ColumnType(field), table.column(index)
+            if kind.has_extension and not _has_pandas_dtype(kind):
+                objects[index] = to_objects(column, kind)
+            elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
+                # The chunks together can have more categories than the declared indices can address.
+                wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
+                table = table.set_column(index, field.name, column.cast(wide))
+            elif pa.types.is_nested(field.type) and not all(map(_is_exact_in_numpy, column.chunks)):
+                objects[index] = np.fromiter(column.to_pylist(), object, len(column))
+            if index in objects:
+                table = table.set_column(index, field.name, pa.nulls(len(column)))
         frame = table.to_pandas()
     except CONVERSION_ERRORS as error:
         raise SerializationError(
             f"Cannot convert the records to a DataFrame ({error}). Use consume_arrow() to read them."
         ) from error
     for index, column in enumerate(table.columns):
-        if column.null_count and column.type in _nullable_dtypes():
+        if index in objects:
+            frame.isetitem(index, pd.Series(objects[index], dtype=object))
+        elif column.null_count and pa.types.is_primitive(column.type) and column.type in _nullable_dtypes():
             frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))
-        elif pa.types.is_nested(column.type) and not all(map(_is_exact_in_numpy, column.chunks)):
-            frame.isetitem(index, pd.Series(column.to_pylist(), dtype=object))
     return frame
+
+
+def _has_pandas_dtype(kind: ColumnType) -> bool:
+    """Returns whether a column has an extension type that converts itself to pandas, as periods and intervals do."""
+    if kind.tensor is not None or kind.is_pickled or not isinstance(kind.field.type, pa.ExtensionType):
+        return False
+    try:
+        return hasattr(kind.field.type.to_pandas_dtype(), "__from_arrow__")
+    except NotImplementedError:
+        return False
 
 
 def _is_exact_in_numpy(array: pa.Array) -> bool:

@@ -323,10 +323,10 @@ class ProducerConfig(CommonConfig, kind="producer"):
         "partition number.",
     )
     value_serializer: Any = setting(
-        None, unchecked, "Converts values to bytes. It is `json`, `utf-8`, or a function that returns bytes."
+        None, unchecked, "Converts values to bytes. It is `json`, `utf-8`, `numpy`, or a function that returns bytes."
     )
     key_serializer: Any = setting(
-        None, unchecked, "Converts keys to bytes. It is `json`, `utf-8`, or a function that returns bytes."
+        None, unchecked, "Converts keys to bytes. It is `json`, `utf-8`, `numpy`, or a function that returns bytes."
     )
     idempotence_lost: str = ""
 
@@ -424,10 +424,16 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
         "The asyncio consumer's default is false.",
     )
     value_deserializer: Any = setting(
-        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, or a function that takes bytes."
+        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
     )
     key_deserializer: Any = setting(
-        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, or a function that takes bytes."
+        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
+    )
+    allow_pickle: bool = setting(
+        False,
+        boolean,
+        "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
+        "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
     )
     group_id: str | None = setting(
         None,

@@ -14,14 +14,16 @@ from ray.data.block import Block, BlockAccessor
 
 from rayqueue.client.accumulator import ProducerTopic
 from rayqueue.client.coercion import CONVERSION_ERRORS, exact_array
+from rayqueue.client.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.protocol.api import Empty
+from rayqueue.protocol.column_types import PICKLED_OBJECT
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.schemas import deserialize_schema
+from rayqueue.protocol.schemas import declared_type, deserialize_schema
 
 if TYPE_CHECKING:
     from ray.data._internal.execution.interfaces import TaskContext
@@ -107,7 +109,7 @@ def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> Non
     schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
     if isinstance(schema, pa.Schema) and schema.names:
         topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-        topic.convert_table(_restore_types(schema.empty_table(), topic.schema), target.key_column)
+        topic.convert_table(_restore_types(pa.Table.from_batches([], schema), topic.schema), target.key_column)
 
 
 def _describe_cause(error: BaseException) -> str:
@@ -180,17 +182,19 @@ def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
         SchemaMismatch: A value does not fit its column.
     """
     for index, name in enumerate(table.column_names):
-        column = table.column(index)
-        target = schema.field(name).type if name in schema.names else column.type
+        if name not in schema.names or (kind := declared_type(schema.field(name))).is_pickled:
+            continue
+        column, target = table.column(index), kind.storage
         if _has_time_zone(target) and pa.types.is_timestamp(column.type) and not _has_time_zone(column.type):
             table = table.set_column(index, name, column.cast(pa.timestamp(column.type.unit, "UTC")))
         elif pa.types.is_integer(target) and pa.types.is_floating(column.type):
             table = table.set_column(index, name, _nan_to_null(column, name))
         elif _is_pickled(column.type) or (pa.types.is_map(target) and pa.types.is_list(column.type)):
             try:
-                table = table.set_column(index, name, exact_array(column.to_pylist(), target))
+                stored = pa.chunked_array([exact_array(column.to_pylist(), kind)])
             except CONVERSION_ERRORS as error:
-                raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {target}: {error}") from error
+                raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {kind}: {error}") from error
+            table = table.set_column(index, kind.field, to_declared(stored, kind))
     return table
 
 
@@ -208,7 +212,7 @@ def _nan_to_null(column: pa.ChunkedArray, name: str) -> pa.ChunkedArray:
 
 
 def _is_pickled(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.ExtensionType) and kind.extension_name == "ray.data.arrow_pickled_object"
+    return isinstance(kind, pa.ExtensionType) and kind.extension_name == PICKLED_OBJECT
 
 
 def _has_time_zone(kind: pa.DataType) -> bool:

@@ -32,12 +32,13 @@ from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
 from rayqueue.client.arguments import column_names
+from rayqueue.client.decoding import column_to_storage, to_declared
 from rayqueue.client.metadata import PartitionQuery
 from rayqueue.client.partitioner import Int64Array
 from rayqueue.client.tables import MetadataColumns, TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.reader import RangeReader
+from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import (
     OnMissing,
     Positions,
@@ -48,6 +49,7 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.errors import RangeChanged
+from rayqueue.protocol.column_types import ColumnType
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
@@ -112,8 +114,8 @@ def read_topic(
         override_num_blocks: The number of read tasks. By default each task reads at least 32 MB.
         concurrency: The maximum number of concurrent read tasks.
         **options: Options of `ray.data.read_datasource`, such as `num_cpus` and `label_selector`, and consumer
-            settings, such as `cluster` and `token`. Your own placement options replace the preference for replica
-            nodes.
+            settings, such as `cluster`, `token` and `allow_pickle`. Your own placement options replace the preference
+            for replica nodes.
 
     Raises:
         UnknownTopicOrPartition: The topic or a partition does not exist, or the `TopicRange` belongs to a deleted
@@ -130,10 +132,13 @@ def read_topic(
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connect(settings) as (client, connection):
         connection.update(options)
-        ConsumerConfig.parse(connection)
+        allow_pickle = ConsumerConfig.parse(connection).allow_pickle
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
-        layout = TopicLayout(info)
+        layout = TopicLayout(info, allow_pickle)
         schema = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names).schema
+        warn_about_pickles(info.name, schema)
+        # Ray cannot put string and binary views into its object store.
+        schema = pa.schema([kind.storage_field if kind.has_views else kind.field for kind in map(ColumnType, schema)])
         intervals, column_bytes = measure_range(client, offsets, layout, on_missing)
         brokers = client.metadata.brokers
     if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
@@ -455,7 +460,7 @@ class _SplitReader:
             else:
                 checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
             for table in checked:
-                yield table.select(self.columns).rename_columns(self.schema.names)
+                yield _with_schema(table.select(self.columns), self.schema)
 
     def _require_all_offsets(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
         """Yields the tables of a `RangeReader`, and raises `RangeChanged` at the first offset without a record."""
@@ -537,6 +542,16 @@ def _get_journal() -> Any:
         actor_class = ray.remote(num_cpus=0, label_selector={"ray.io/node-id": node_id})(ReadJournal)
         journal = _journals[node_id, job_id] = actor_class.remote()
     return journal
+
+
+def _with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Gives a table the names and the types that the driver has chosen.
+
+    The worker may have other extension types registered than the driver. Dictionaries are encoded again, so that their
+    size does not depend on the timing of the fetches.
+    """
+    stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
+    return pa.Table.from_arrays(list(map(to_declared, stored, map(ColumnType, schema))), schema=schema)
 
 
 def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) -> Iterator[pa.Table]:

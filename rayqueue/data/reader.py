@@ -12,12 +12,25 @@ from rayqueue.client.arguments import column_names
 from rayqueue.consumer import Consumer
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
 from rayqueue.errors import OffsetOutOfRange, RayQueueError, UnknownTopicOrPartition
+from rayqueue.protocol.column_types import ColumnType
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.data")
 
 # After this long without a record, the reader asks the leader whether the remaining records exist.
 _IDLE_TIMEOUT_S = 5.0
+
+
+def warn_about_pickles(topic: str, schema: pa.Schema) -> None:
+    """Logs a warning if tables with this schema contain Python objects as bytes."""
+    names = [f.name for f in schema if any(node.is_pickled and node.is_opaque for node in ColumnType(f).walk())]
+    if names:
+        log.warning(
+            "The Python objects in topic %s (%s) are returned as pickled bytes. Pass allow_pickle=True to load them if "
+            "you trust every client that can write to the topic.",
+            topic,
+            ", ".join(names),
+        )
 
 
 class RangeReader(Consumer):

@@ -89,7 +89,7 @@ def stream_topic(
         override_num_blocks: The number of read tasks for each dataset.
         concurrency: The maximum number of concurrent read tasks.
         ray_remote_args: Options for the read tasks.
-        **settings: Consumer settings, such as `cluster`, `token` and `group_instance_id`.
+        **settings: Consumer settings, such as `cluster`, `token`, `allow_pickle` and `group_instance_id`.
 
     Raises:
         ConfigError: The trigger or a setting is invalid.

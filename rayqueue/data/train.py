@@ -35,11 +35,14 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.tables import MetadataColumns, TopicLayout, to_dataframe
+from rayqueue.client.decoding import column_to_storage, stack_tensors, to_objects
+from rayqueue.client.tables import CONVERSION_ERRORS, MetadataColumns, TopicLayout, to_dataframe
+from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
-from rayqueue.data.reader import RangeReader
+from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
-from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
+from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, SerializationError
+from rayqueue.protocol.column_types import ColumnType
 
 log = logging.getLogger("rayqueue.data")
 
@@ -71,6 +74,7 @@ def train_iterator(
     drop_last: bool = False,
     prefetch: int = 2,
     on_missing: OnMissing = "error",
+    allow_pickle: bool = False,
     **settings: Any,
 ) -> TrainIterator:
     """Creates a resumable iterator over one training worker's share of a topic range.
@@ -89,9 +93,10 @@ def train_iterator(
             variable, or is 1.
         columns: The columns to return, in this order. Other columns are not decoded.
         format: `"arrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a dict from
-            column name to array. A scalar column has shape `(batch_size,)`, and a fixed-size list of length `n` has
-            shape `(batch_size, n)`. NumPy arrays may be read-only. Tensors support numbers, booleans and times (as
-            int64).
+            column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n` has shape
+            `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors become a NumPy
+            array of arrays, or a list of PyTorch tensors. NumPy arrays may be read-only. PyTorch supports numbers,
+            booleans and times (as int64).
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
             thousand records and mixes up to 16 blocks in each batch.
@@ -100,6 +105,8 @@ def train_iterator(
         prefetch: The number of batches to prepare in advance.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records and logs a warning.
+        allow_pickle: Whether to unpickle columns of Python objects, which can run any code. By default they contain the
+            pickled bytes.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
@@ -117,8 +124,10 @@ def train_iterator(
     convert = batch_converter(format)
     with connect(settings) as (client, connection):
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-    layout = TopicLayout(info)
+    connection["allow_pickle"] = allow_pickle
+    layout = TopicLayout(info, ConsumerConfig.parse(connection).allow_pickle)
     schema = layout.project(column_names(columns)).schema
+    warn_about_pickles(info.name, schema)
     shards = shards_per_rank(batch_size) if shuffle else 1
 
     def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
@@ -542,41 +551,56 @@ def batch_converter(format: BatchFormat) -> Callable[[pa.Table], Any]:
     raise ConfigError(f"format must be 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}.")
 
 
-def _convert_columns(convert: Callable[[pa.ChunkedArray, str], Any], table: pa.Table) -> dict[str, Any]:
-    return {name: convert(table[name], name) for name in table.column_names}
+def _convert_columns(convert: Callable[[pa.ChunkedArray, ColumnType], Any], table: pa.Table) -> dict[str, Any]:
+    return {field.name: convert(table[field.name], ColumnType(field)) for field in table.schema}
 
 
-def _to_numpy(column: pa.ChunkedArray, name: str) -> npt.NDArray[Any]:
+def _to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[Any]:
     """Converts a column to an array whose dtype depends only on the column's type, and not on its values.
 
     Numbers, booleans and times keep their types, and other values become objects. A null becomes NaN among floats and
     NaT among times.
 
     Returns:
-        An array of shape `(rows,)`, with one more dimension for each level of fixed-size lists. It is read-only if it
-        shares Arrow's memory.
+        An array of shape `(rows,)`, with one more dimension for each level of fixed-size lists and each dimension of a
+        fixed-shape tensor. It is read-only if it shares Arrow's memory.
 
     Raises:
         SchemaMismatch: The column has a null that the dtype cannot represent.
+        SerializationError: A Python object cannot be unpickled.
     """
-    types, kind = pa.types, column.type
-    if column.null_count and (types.is_fixed_size_list(kind) or types.is_integer(kind) or types.is_boolean(kind)):
+    types, storage, name = pa.types, kind.storage, kind.field.name
+    column = column_to_storage(column, kind)
+    has_fixed_shape = types.is_fixed_size_list(storage) or (kind.tensor is not None and kind.tensor.shape is not None)
+    if column.null_count and (has_fixed_shape or types.is_integer(storage) or types.is_boolean(storage)):
         raise _null_error(column, name)
-    if types.is_fixed_size_list(kind):
-        values = _to_numpy(pa.chunked_array([chunk.flatten() for chunk in column.chunks], kind.value_type), name)
-        return values.reshape(len(column), kind.list_size, *values.shape[1:])
-    return np.asarray(column.to_numpy())
+    if has_fixed_shape and kind.tensor is not None:
+        return stack_tensors(column.chunk(0) if column.num_chunks == 1 else column.combine_chunks(), kind.tensor)
+    if has_fixed_shape:
+        items = pa.chunked_array([chunk.flatten() for chunk in column.chunks], storage.value_type)
+        values = _to_numpy(items, ColumnType(kind.children[0].field.with_name(name)))
+        return values.reshape(len(column), storage.list_size, *values.shape[1:])
+    if not any(node.tensor or node.is_pickled for node in kind.walk()):
+        return np.asarray(column.to_numpy())
+    try:
+        return to_objects(column, kind)
+    except CONVERSION_ERRORS as error:
+        raise SerializationError(f"Cannot convert column {name!r} to Python values: {error}") from error
 
 
-def _to_tensor(torch: Any, column: pa.ChunkedArray, name: str) -> Any:
-    array = _to_numpy(column, name)
+def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
+    array, name = _to_numpy(column, kind), kind.field.name
+    if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
+        if column.null_count:
+            raise _null_error(column, name)
+        return list(map(torch.from_numpy, array))
     if array.dtype.kind in "mM":
         if column.null_count:
             raise _null_error(column, name)
         array = array.view(np.int64)
     if array.dtype.kind not in "biuf":
         raise SchemaMismatch(
-            f"Column {name!r} has type {column.type}, which cannot be converted to a tensor. Exclude it with "
+            f"Column {name!r} has type {kind}, which cannot be converted to a tensor. Exclude it with "
             "columns=, or convert it with collate=."
         )
     # The array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.

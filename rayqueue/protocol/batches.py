@@ -31,7 +31,7 @@ from rayqueue.protocol.batch_header import (
     BatchHeader,
     count_valid_entries,
 )
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE, metadata_column, serialize_schema
+from rayqueue.protocol.schemas import TIMESTAMP_TYPE, deserialize_schema, metadata_column, serialize_schema
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
@@ -227,7 +227,6 @@ def _with_timestamp(batch: pa.RecordBatch, name: str, timestamp: int) -> pa.Reco
 # Sparse batches
 
 
-@lru_cache(maxsize=256)
 def sparse_schema(schema: pa.Schema) -> pa.Schema:
     """Returns the schema of a topic's sparse batches."""
     return schema.append(pa.field(metadata_column("offset", schema.names), pa.int64(), nullable=False))
@@ -282,7 +281,7 @@ def gap_batch(schema: pa.Schema, first: int, last: int, leader_epoch: int, times
 
 @lru_cache(maxsize=256)
 def _empty_message(serialized_schema: bytes) -> ipc.IpcMessage:
-    schema = sparse_schema(pa.ipc.read_schema(pa.py_buffer(serialized_schema)))
+    schema = sparse_schema(deserialize_schema(serialized_schema))
     return encode_batch(pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema))
 
 

@@ -6,16 +6,21 @@ timestamp is therefore always the last column.
 
 A typed topic's columns can have any names. If one of them has the name of a metadata column, such as `timestamp` or
 `offset`, the metadata column is renamed instead. See `metadata_column`.
+
+A log schema has only storage types. If a column was declared with another type, the metadata of its field contains the
+declared field as a serialized, opaque schema. See `column_types`.
 """
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Collection, Sequence
 
 import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.protocol.column_types import ColumnType, read_opaque_schema
 from rayqueue.protocol.ipc import check_schema_message
 
 TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
@@ -30,87 +35,39 @@ DEFAULT_SCHEMA = pa.schema(
 )
 MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
 MAX_COLUMNS = 1000
-MAX_DEPTH = 16
+_DECLARED_KEY = b"rayqueue:declared"
 _JOINED_VALUES = 512
 
 
-def storable_type(kind: pa.DataType, depth: int = 0) -> pa.DataType:
-    """Returns the type that a column of type `kind` has in the log.
+def _log_field(column: ColumnType) -> pa.Field:
+    if column.is_plain:
+        return column.storage_field
+    column.check_dictionaries()
+    declared = serialize_schema(pa.schema([column.to_field().with_name("")]))
+    return column.storage_field.with_metadata({_DECLARED_KEY: base64.b64encode(declared)})
 
-    Views become plain strings or binaries, dictionaries become their values, and extension types become their storage.
-    Nested fields lose their metadata, which could name an extension type that only some processes know.
+
+def declared_type(log_field: pa.Field) -> ColumnType:
+    """Returns the declared type of a field of a log schema. Its extension types are opaque.
 
     Raises:
-        SchemaMismatch: The log cannot store the type.
+        SchemaMismatch: The field's metadata is corrupt.
     """
-    types = pa.types
-    if depth > MAX_DEPTH:
-        raise SchemaMismatch(f"The type is nested more than {MAX_DEPTH} levels deep. Flatten it.")
-    if isinstance(kind, pa.BaseExtensionType):
-        return storable_type(plain_type(kind), depth + 1)
-    if types.is_dictionary(kind):
-        return storable_type(kind.value_type, depth + 1)
-    if types.is_string_view(kind) or types.is_binary_view(kind):
-        return pa.string() if types.is_string_view(kind) else pa.binary()
-    if types.is_struct(kind):
-        return pa.struct([_storable_field(kind.field(i), depth + 1) for i in range(kind.num_fields)])
-    if types.is_map(kind):
-        return pa.map_(storable_type(kind.key_type, depth + 1), storable_type(kind.item_type, depth + 1))
-    if types.is_fixed_size_list(kind):
-        return pa.list_(_storable_field(kind.value_field, depth + 1), kind.list_size)
-    if types.is_large_list(kind):
-        return pa.large_list(_storable_field(kind.value_field, depth + 1))
-    if types.is_list(kind):
-        return pa.list_(_storable_field(kind.value_field, depth + 1))
-    if types.is_timestamp(kind):
-        return pa.timestamp(kind.unit, kind.tz)  # This rejects a time zone that is not UTF-8.
-    if _is_plain(kind):
-        return kind
-    raise SchemaMismatch(
-        f"Columns of type {kind} are not supported. Use a primitive, temporal, decimal, list, struct or map type."
-    )
-
-
-def _storable_field(field: pa.Field, depth: int) -> pa.Field:
-    return pa.field(field.name, storable_type(field.type, depth), field.nullable)
-
-
-def plain_type(kind: pa.BaseExtensionType) -> pa.DataType:
-    """Returns the storage type of an extension type. A tensor becomes one nested list for each dimension.
-
-    Ray Data stores a tensor of varying shape as a struct with a `data` field. If the tensor has one dimension, the
-    result is the type of that field. Otherwise the result is the struct.
-    """
-    shape = tuple(getattr(kind, "shape", ()))
-    storage = kind.storage_type
-    if not shape or (None in shape and len(shape) > 1):
-        return storage
-    if shape == (None,):
-        return storage.field("data").type
-    nested = storage.value_type
-    for size in reversed(shape):
-        nested = pa.list_(nested, size)
-    return nested
+    encoded = (log_field.metadata or {}).get(_DECLARED_KEY)
+    if encoded is None:
+        return ColumnType(log_field)
+    try:
+        column = ColumnType(deserialize_schema(base64.b64decode(encoded)).field(0).with_name(log_field.name))
+    except (ValueError, IndexError) as error:
+        raise SchemaMismatch(f"The declared type of column {log_field.name!r} is corrupt: {error}") from error
+    if column.storage != log_field.type:
+        raise SchemaMismatch(f"The declared type of column {log_field.name!r} does not match its storage type.")
+    return column
 
 
 def leaf_types(kind: pa.DataType) -> list[pa.DataType]:
     """Returns the types at the leaves of nested lists, maps and structs. Any other type is its own leaf."""
     return [leaf for i in range(kind.num_fields) for leaf in leaf_types(kind.field(i).type)] or [kind]
-
-
-def _is_plain(kind: pa.DataType) -> bool:
-    types = pa.types
-    return (
-        types.is_primitive(kind)
-        or types.is_boolean(kind)
-        or types.is_null(kind)
-        or types.is_decimal(kind)
-        or types.is_binary(kind)
-        or types.is_large_binary(kind)
-        or types.is_string(kind)
-        or types.is_large_string(kind)
-        or types.is_fixed_size_binary(kind)
-    )
 
 
 def metadata_column(name: str, columns: Collection[str]) -> str:
@@ -137,7 +94,7 @@ def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     repeated = sorted({name for name in names if names.count(name) > 1})
     if repeated:
         raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
-    fields = [_storable_field(field, 0) for field in schema]
+    fields = [_log_field(ColumnType(field)) for field in schema]
     return pa.schema([*fields, pa.field(metadata_column("timestamp", names), TIMESTAMP_TYPE, nullable=False)])
 
 
@@ -156,6 +113,8 @@ def parse_typed_schema(data: bytes) -> pa.Schema:
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
         for column in pa.ipc.read_record_batch(empty.serialize(), schema).columns:
             column.validate(full=True)
+        for field in schema:
+            declared_type(field)
     except SchemaMismatch:
         raise
     except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
@@ -169,13 +128,13 @@ def serialize_schema(schema: pa.Schema) -> bytes:
 
 
 def deserialize_schema(data: bytes) -> pa.Schema:
-    """Returns the schema in an IPC message.
+    """Returns the schema in an IPC message. Its extension types are opaque.
 
     Raises:
         SchemaMismatch: The bytes are not a schema message.
     """
     try:
-        return pa.ipc.read_schema(pa.py_buffer(data))
+        return read_opaque_schema(data)
     except (pa.ArrowException, OSError) as error:
         raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error}") from error
 

@@ -5,6 +5,9 @@ the metadata that it will store, and then lets Arrow validate the body against t
 producer's own metadata, which can make the same body mean something else. For example, Arrow's metadata version 4 can
 name a compression codec in its custom metadata.
 
+Extension types are opaque here, except that the leader checks tensors against their shapes. Ray's tensor types read
+the memory that the shape describes, regardless of the length of the stored list.
+
 Small batches from rayqueue's own producer skip Arrow, because `small_batches.check_message` recognizes them faster.
 
 Followers receive batches that a leader has validated, so they check only the CRCs.
@@ -26,7 +29,7 @@ from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, Batch
 from rayqueue.protocol.batches import int64_values
 from rayqueue.protocol.ipc import LogBatch
 from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, declared_type
 
 _OFFSET_TYPES: dict[int, np.dtype[Any]] = {
     pa.binary().id: np.dtype(np.int32),
@@ -70,6 +73,7 @@ class LogValidator:
         self._layout = _count_nodes_and_buffers(schema.types)
         self._key = schema.get_field_index(key_column)
         self._required = [index for index, field in enumerate(schema) if not field.nullable]
+        self._extensions = [column for column in map(declared_type, schema) if column.has_extension]
         self._has_default_schema = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
 
     def validate(self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int) -> ValidatedBatch:
@@ -190,6 +194,11 @@ class LogValidator:
         for index in self._required:
             if records.column(index).null_count:
                 raise SchemaMismatch(f"The column {self._schema.field(index).name} has nulls but is not nullable.")
+        for column in self._extensions:
+            try:
+                column.check_tensors(records.column(column.field.name))
+            except (ValueError, pa.ArrowException) as error:
+                raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
         return records
 
 

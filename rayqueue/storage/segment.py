@@ -28,6 +28,7 @@ from rayqueue.protocol.batch_header import (
     pack_entry,
 )
 from rayqueue.protocol.batches import Entries, message_size, sparse_schema, unpack_entries
+from rayqueue.protocol.column_types import read_opaque_schema
 from rayqueue.protocol.ipc import LogBatch
 from rayqueue.protocol.schemas import serialize_schema
 from rayqueue.storage.checkpoint import offset_path
@@ -520,7 +521,7 @@ class SegmentScanner:
         """
         message = self._metadata(0)
         try:
-            schema = pa.ipc.read_schema(pa.py_buffer(message))
+            schema = read_opaque_schema(bytes(message))
             schema.names  # noqa: B018 (This raises if a name is not valid UTF-8.)
         except (pa.ArrowException, OSError, ValueError) as error:
             raise InvalidMessage(f"the schema message is corrupt ({error})") from error

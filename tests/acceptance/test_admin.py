@@ -60,9 +60,9 @@ def test_description_of_a_typed_topic(env: Env, admin):
     assert described.to_dict()["schema"] == {"tailnum": "string", "delay": "double"}
 
 
-def test_dictionary_column_is_stored_as_its_value_type(env: Env, admin):
+def test_dictionary_column_keeps_its_type(env: Env, admin):
     topic = env.topic(schema=pa.schema([("kind", pa.dictionary(pa.int32(), pa.string()))]))
-    assert admin.describe_topic(topic).schema.field("kind").type == pa.string()
+    assert admin.describe_topic(topic).schema.field("kind").type == pa.dictionary(pa.int32(), pa.string())
 
 
 def test_longest_topic_name_is_usable(env: Env, admin):

@@ -14,12 +14,13 @@ from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol import ipc
 from rayqueue.protocol.batches import gap_batch
-from rayqueue.protocol.controller import CREATE_TOPICS, MAX_SCHEMA_BYTES, CreateTopicsRequest, TopicSpec
+from rayqueue.protocol.controller import CREATE_TOPICS, MAX_SCHEMA_BYTES, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
 from rayqueue.replication.log_validator import LogValidator
 from rayqueue.storage.segment import _MAX_METADATA_BYTES
+from tests.acceptance.pickles import PickledParameters, malicious_pickle
 from tests.acceptance.support import unique_name
-from tests.wire.client import TIME, Batch, WireClient
+from tests.wire.client import TIME, Batch, WireClient, error_of, produce
 
 
 def schema_of(*types: pa.DataType) -> bytes:
@@ -47,7 +48,32 @@ def not_utf8(schema: bytes) -> bytes:
     return schema.replace(b"zzzz", b"\xff\xfe\xfd\xfc")
 
 
+def extension_schema(name: str, metadata: bytes, storage: pa.DataType) -> bytes:
+    keys = {"ARROW:extension:name": name, "ARROW:extension:metadata": metadata}
+    return serialize_schema(pa.schema([pa.field("x", storage, metadata=keys)]))
+
+
+def categories_schema(categories: bytes, kind: pa.DataType) -> bytes:
+    field = pa.field("x", pa.dictionary(pa.int8(), kind), metadata={"rayqueue:categories": categories})
+    return serialize_schema(pa.schema([field]))
+
+
+RAY_TENSOR, ARROW_TENSOR = "ray.data.arrow_tensor_v2", "arrow.fixed_shape_tensor"
+ITEMS, SIX_ITEMS = pa.large_list(pa.int8()), pa.list_(pa.int8(), 6)
+RAGGED = pa.struct({"data": ITEMS, "shape": pa.list_(pa.int64())})
+
 INVALID = {
+    "negative dimension": extension_schema(RAY_TENSOR, b"[-2, -3]", ITEMS),
+    "huge dimension": extension_schema(RAY_TENSOR, b"[0, 9223372036854775807]", ITEMS),
+    "deep metadata": extension_schema(RAY_TENSOR, b"[" * 50_000, ITEMS),
+    "tensor without a list": extension_schema(RAY_TENSOR, b"[2]", pa.int8()),
+    "shape and list size": extension_schema(ARROW_TENSOR, b'{"shape": [7]}', SIX_ITEMS),
+    "two shapes": extension_schema(ARROW_TENSOR, b'{"shape": [7], "shape": [6]}', SIX_ITEMS),
+    "permutation": extension_schema(ARROW_TENSOR, b'{"shape": [2, 3], "permutation": [1, 1]}', SIX_ITEMS),
+    "ragged without shapes": extension_schema("ray.data.arrow_variable_shaped_tensor", b"2", ITEMS),
+    "objects that are numbers": extension_schema("ray.data.arrow_pickled_object", b"", pa.int8()),
+    "category out of range": categories_schema(b"[300]", pa.int8()),
+    "category of another type": categories_schema(b"[1]", pa.string()),
     "column name": not_utf8(serialize_schema(pa.schema([("zzzz", pa.int64())]))),
     "nested name": not_utf8(schema_of(pa.struct([("zzzz", pa.int64())]))),
     "time zone": not_utf8(schema_of(pa.timestamp("ms", "zzzz"))),
@@ -62,6 +88,57 @@ def test_invalid_schema_fails_only_its_topic(wire: WireClient, name: str):
     specs = [TopicSpec(unique_name("t"), 1, -1, {}, schema, "") for schema in (INVALID[name], schema_of(pa.int8()))]
     response = wire.call_coordinator(CREATE_TOPICS, CreateTopicsRequest(specs))
     assert [result.error for result in response.results] == [errors.SchemaMismatch.code, 0]
+
+
+def create_topic(wire: WireClient, schema: bytes) -> TopicInfo:
+    spec = TopicSpec(unique_name("t"), 1, -1, {}, schema, "")
+    response = wire.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
+    assert not response.results[0].error
+    wire.client.run(wire.client.metadata.refresh([spec.name], min_index=response.index))
+    return wire.client.topic(spec.name, refresh=True)
+
+
+def produce_column(wire: WireClient, topic: TopicInfo, column: pa.Array) -> type[errors.RayQueueError] | None:
+    rows = pa.record_batch({"x": column, "timestamp": [TIME] * len(column)})
+    return error_of(produce(wire.connect(topic), Batch(topic.topic_id, rows.serialize(), len(column))))
+
+
+def test_servers_do_not_deserialize_extension_types(wire: WireClient, tmp_path):
+    """The servers run in this process, in which the type is registered."""
+    marker = tmp_path / "executed"
+    schema = extension_schema(PickledParameters.NAME, malicious_pickle(marker), pa.int8())
+    topic = create_topic(wire, schema)
+    assert produce_column(wire, topic, pa.array([1], pa.int8())) is None
+    assert not marker.exists()
+    pa.ipc.read_schema(pa.py_buffer(schema))
+    assert marker.exists()
+
+
+@pytest.mark.parametrize("in_list", [False, True])
+def test_leader_rejects_tensors_that_disagree_with_their_shape(wire: WireClient, in_list: bool):
+    valid = {"data": [1, 2], "shape": [1, 2]}
+    cases = [
+        (RAY_TENSOR, b"[1, 2]", ITEMS, [1, 2], [[], [1], [1, 2, 3], [1, None]]),
+        (RAY_TENSOR, b"[1]", pa.large_list(pa.binary(4)), [b"a\0\0\0"], [[b"\xff" * 4]]),
+        (
+            "ray.data.arrow_variable_shaped_tensor",
+            b"2",
+            RAGGED,
+            valid,
+            [
+                *(valid | {"shape": shape} for shape in ([2, 2], [2], [-1, -2], [1, None], None)),
+                *({"data": [], "shape": shape} for shape in ([2**32, 2**32], [0, 2**62])),
+                valid | {"data": None},
+            ],
+        ),
+    ]
+    for name, metadata, storage, good, invalid in cases:
+        field = deserialize_schema(extension_schema(name, metadata, storage)).field(0)
+        field = pa.field("x", pa.list_(field)) if in_list else field
+        topic = create_topic(wire, serialize_schema(pa.schema([field])))
+        for value in (good, *invalid):
+            column = pa.array([[None, good, value], None] if in_list else [None, good, value], field.type)
+            assert produce_column(wire, topic, column) is (None if value is good else errors.SchemaMismatch), value
 
 
 def test_widest_schema_is_accepted_and_its_batches_can_be_recovered():
@@ -93,6 +170,7 @@ SEEDS = {
     "converted": schema_of(
         pa.binary(4), pa.dictionary(pa.int8(), pa.string()), pa.string_view(), pa.fixed_shape_tensor(pa.int8(), [2])
     ),
+    "ragged": extension_schema("ray.data.arrow_variable_shaped_tensor", b"2", RAGGED),
 }
 
 

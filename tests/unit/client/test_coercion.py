@@ -500,11 +500,11 @@ def test_nat_is_rejected_by_a_required_column() -> None:
         )
 
 
-def test_permuted_tensor_is_rejected() -> None:
+def test_permuted_tensor_becomes_lists_in_its_logical_order() -> None:
     kind = pa.fixed_shape_tensor(pa.int8(), [2, 2], permutation=[1, 0])
     tensors = pa.ExtensionArray.from_storage(kind, pa.array([[1, 2, 3, 4]], kind.storage_type))
-    with pytest.raises(SchemaMismatch):
-        convert_column(pa.table({"x": tensors}), pa.list_(pa.list_(pa.int8())))
+    batch = convert(pa.table({"x": tensors}), typed_log_schema(pa.schema({"x": pa.list_(pa.list_(pa.int8()))})))
+    assert batch["x"].to_pylist() == [[[1, 3], [2, 4]]]
 
 
 @pytest.mark.parametrize(

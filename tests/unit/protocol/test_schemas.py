@@ -11,17 +11,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import SchemaMismatch
+from rayqueue.protocol.column_types import MAX_DEPTH
 from rayqueue.protocol.schemas import (
     DEFAULT_SCHEMA,
     MAX_COLUMNS,
-    MAX_DEPTH,
     TIMESTAMP_TYPE,
     binary_array,
     deserialize_schema,
     serialize_schema,
-    storable_type,
     typed_log_schema,
 )
+
+
+def storable_type(kind: pa.DataType) -> pa.DataType:
+    return typed_log_schema(pa.schema({"x": kind})).field("x").type
 
 
 def test_typed_schema_ends_with_the_timestamp() -> None:
@@ -46,7 +49,7 @@ def test_supported_type_is_stored_unchanged(kind: pa.DataType) -> None:
 
 
 def test_nested_dictionaries_and_views_are_stored_as_plain_types() -> None:
-    words = pa.dictionary(pa.int8(), pa.string())
+    words = pa.dictionary(pa.int32(), pa.string())
     assert storable_type(words) == pa.string()
     assert storable_type(pa.list_(pa.binary_view())) == pa.list_(pa.binary())
     assert storable_type(pa.list_(words)) == pa.list_(pa.string())
@@ -56,9 +59,7 @@ def test_nested_dictionaries_and_views_are_stored_as_plain_types() -> None:
 
 def test_extension_type_is_stored_as_its_storage_type() -> None:
     assert storable_type(pa.uuid()) == pa.binary(16)
-    assert storable_type(pa.list_(pa.fixed_shape_tensor(pa.int8(), [2, 3]))) == pa.list_(
-        pa.list_(pa.list_(pa.int8(), 3), 2)
-    )
+    assert storable_type(pa.list_(pa.fixed_shape_tensor(pa.int8(), [2, 3]))) == pa.list_(pa.list_(pa.int8(), 6))
 
 
 @pytest.mark.parametrize(
