@@ -36,6 +36,7 @@ BIN := $(VENV)/bin
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
+TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost coverage soak chaos chaos-check
 .PHONY: bench bench-multihost lint format types wheel clean distclean
@@ -67,6 +68,11 @@ $(DOCS): $(DEV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	@touch $@
 
+$(TUTORIAL): $(DEV)
+	@echo "Installing the dependencies of the tutorial"
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[tutorial]'
+	@touch $@
+
 docs: $(DOCS)
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "Open build/site/index.html in a browser. To use the search box, run $(BIN)/mkdocs serve instead."
@@ -88,7 +94,7 @@ test: $(DEV)
 	$(PYTEST) -n $(JOBS) $(ARGS)
 
 # One process runs the tests that need Ray, and the other one runs the rest.
-test-slow: $(DEV)
+test-slow: $(TUTORIAL)
 	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
 
@@ -113,7 +119,7 @@ coverage: $(DEV)
 # of examples in randomized tests. A failed simulation prints the command that reproduces it.
 SEED ?= 1
 SEEDS ?= 5000
-soak: $(DEV)
+soak: $(TUTORIAL)
 	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "" --ignore tests/chaos $(ARGS)
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
 

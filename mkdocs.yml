@@ -70,10 +70,13 @@ nav:
       - guides/consumer-groups.md
       - guides/asyncio.md
       - guides/typed-topics.md
+      - guides/ml-data.md
       - guides/ray-data.md
       - guides/ray-train.md
       - guides/command-line.md
       - guides/testing.md
+  - Tutorials:
+      - tutorials/semantic-search.md
   - Migration:
       - From Kafka: migration/kafka.md
       - From ray.util.queue: migration/ray-queue.md

@@ -124,8 +124,8 @@ class AdminClient:
             replication_factor: The number of replicas of each partition. The default is the cluster's
                 `default.replication.factor`.
             config: Topic settings, such as `{"retention.ms": "7d"}`.
-            schema: The columns of a typed topic, as a `pyarrow.Schema` or the schema of a Ray dataset. Dictionary
-                columns are stored as their value type, and tensors as lists. Without a schema, the topic is untyped and
+            schema: The columns of a typed topic, as a `pyarrow.Schema` or the schema of a Ray dataset. Consumers
+                receive the same types, including extension types. Without a schema, the topic is untyped and
                 stores keys, values and headers as bytes.
             key_column: The column of `schema` that serves as the record key.
             exist_ok: Whether to succeed if an identical topic already exists.

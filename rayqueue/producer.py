@@ -89,7 +89,8 @@ class BaseProducer(ABC, Generic[DriverT]):
         Args:
             topic: The name of the topic.
             value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
-                `value.serializer` accepts. For a typed topic, a dict from column name to value.
+                `value.serializer` accepts. For a typed topic, a dict from column name to value. The value of a tensor
+                or list column can be a NumPy array.
             key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
                 the same partition. A typed topic takes the key from its key column instead.
             partition: The partition to write to. By default the partitioner chooses it.

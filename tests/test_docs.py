@@ -5,6 +5,7 @@ The examples of one page run in order, in a temporary directory, against a three
 | code block | check |
 |---|---|
 | `python` | It runs in a namespace that the page shares. Any `test_*` functions that it defines are called. |
+| `py` | It is an excerpt, which must occur in one of the scripts in `examples/`. Another test runs the script. |
 | `bash` | It runs in Bash and must succeed. |
 | `text title="Output"` | It must equal the standard output of the previous block. |
 | `sh` | It needs other machines, a failure or an installation. Its `rayqueue` and `make` commands must be valid. |
@@ -75,6 +76,11 @@ def validate_commands(example: Example) -> None:
             command.make_parser(click.Context(command)).parse_args(arguments)
 
 
+def find_excerpt(example: Example) -> None:
+    scripts = [path.read_text() for path in (ROOT / "examples").glob("*.py")]
+    assert any(example.parsed in script for script in scripts), f"Line {example.line} of {example.path}"
+
+
 RUNNABLE = Sybil(
     [
         CodeBlockParser("python", run_python),
@@ -82,7 +88,7 @@ RUNNABLE = Sybil(
         CodeBlockParser('text title="Output"', compare_output),
     ]
 )
-NOT_RUNNABLE = Sybil([CodeBlockParser("sh", validate_commands)])
+NOT_RUNNABLE = Sybil([CodeBlockParser("sh", validate_commands), CodeBlockParser("py", find_excerpt)])
 
 
 def pages_with(examples: Sybil) -> list:

@@ -113,3 +113,24 @@ def test_example_succeeds(command: str, ray_address: str) -> None:
         text=True,
     )
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="The tokenizers package needs Python 3.11.")
+def test_semantic_search_finds_functions_by_meaning(ray_address: str) -> None:
+    """The test needs the `tutorial` extra, and downloads the model on its first run."""
+    expected = {"erase a folder with everything in it": "shutil.rmtree", "put a list in random order": "random.shuffle"}
+    modules = ["shutil", "random", "statistics", "textwrap"]
+    result = subprocess.run(
+        [sys.executable, "semantic_search.py", *expected, "--modules", *modules, "--max-actors", "2"],
+        cwd=ROOT / "examples",
+        env={**os.environ, "RAY_ADDRESS": ray_address},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "float32 (4, 384)" in result.stdout
+    lines = result.stdout.splitlines()
+    for query, function in expected.items():
+        assert function in lines[lines.index(query) + 1], result.stdout

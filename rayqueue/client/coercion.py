@@ -357,7 +357,7 @@ class RowValidator:
     def __init__(self, schema: pa.Schema, topic: str) -> None:
         self._topic = topic
         self._types = {field.name: declared_type(field) for field in data_fields(schema)}
-        self._checks = [(name, column.field.nullable, _value_check(column)) for name, column in self._types.items()]
+        self._checks = [(name, column.field.nullable, _simple_size(column)) for name, column in self._types.items()]
 
     def validate(self, row: Any) -> tuple[dict[str, Any], int]:
         """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
@@ -377,12 +377,14 @@ class RowValidator:
                 f"{', '.join(self._types)}."
             )
         copy, size = {**row}, 0
-        for name, nullable, check in self._checks:
+        for name, nullable, simple_size in self._checks:
             value = copy.get(name)
             try:
                 if value is not None:
-                    value, value_size = check(value)
-                    copy[name] = value
+                    value_size = simple_size(value)
+                    if value_size is None:
+                        value, value_size = _prepare(value, self._types[name])
+                        copy[name] = value
                     size += value_size
             except (*CONVERSION_ERRORS, RecursionError) as error:
                 raise SchemaMismatch(
@@ -398,36 +400,34 @@ class RowValidator:
         return [_build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
 
 
-def _value_check(column: ColumnType) -> Callable[[Any], tuple[Any, int]]:
-    """Returns a function that validates a value, and returns a copy for `_build_array` and its size.
-
-    The copy is None if the value is stored as null, as NaT is. Common values need no call into Arrow.
-    """
-    types, kind, prepare = pa.types, column.storage, _converter(column)
-
-    def convert(value: Any) -> tuple[Any, int]:
-        prepared = _apply(prepare, value)
-        if isinstance(value, bool) and not (types.is_boolean(kind) or column.is_pickled or column.extension == _BOOL8):
-            raise TypeError("a bool is not a number")
-        if type(prepared) is _Encoded:
-            return prepared, prepared.row.get_total_buffer_size()
-        prepared = _snapshot(prepared)
-        row = pa.array([prepared], kind)
-        return None if row.null_count else prepared, row.nbytes
-
-    if column.is_pickled:
-        return convert
+def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
+    """Returns a function that returns the size of a common, valid and immutable value, and None for any other."""
+    types, kind = pa.types, column.storage
     if types.is_integer(kind):
         bits = kind.bit_width
         low, high = (-(1 << bits - 1), 1 << bits - 1) if types.is_signed_integer(kind) else (0, 1 << bits)
-        return lambda value: (value, 8) if type(value) is int and low <= value < high else convert(value)
+        return lambda value: 8 if type(value) is int and low <= value < high else None
     if types.is_float64(kind):
-        return lambda value: (value, 8) if type(value) is float else convert(value)
+        return lambda value: 8 if type(value) is float else None
     if types.is_string(kind) or types.is_large_string(kind):
-        return lambda value: (value, len(value)) if type(value) is str and value.isascii() else convert(value)
-    if types.is_binary(kind) or types.is_large_binary(kind):
-        return lambda value: (value, len(value)) if type(value) is bytes else convert(value)
-    return convert
+        return lambda value: len(value) if type(value) is str and value.isascii() else None
+    if (types.is_binary(kind) or types.is_large_binary(kind)) and not column.is_pickled:
+        return lambda value: len(value) if type(value) is bytes else None
+    return lambda value: None
+
+
+def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:
+    """Validates a value, and returns a copy for `_build_array` and its size. The copy of NaT is None."""
+    if isinstance(value, bool) and not (
+        column.storage == pa.bool_() or column.is_pickled or column.extension == _BOOL8
+    ):
+        raise TypeError("a bool is not a number")
+    prepared = _apply(_converter(column), value)
+    if type(prepared) is _Encoded:
+        return prepared, prepared.row.get_total_buffer_size()
+    prepared = _snapshot(prepared)
+    row = pa.array([prepared], column.storage)
+    return None if row.null_count else prepared, row.nbytes
 
 
 def _snapshot(value: Any) -> Any:
@@ -832,6 +832,8 @@ class TableConverter:
         # Arrow's inference would not recognize maps and tensors, would truncate times to the type of the first one,
         # and would turn a NaN inside a list into null.
         values = [None if missing else value for missing, value in zip(series.isna(), series, strict=True)]
+        if needs_type and leaves[0] in _OVERFLOW_THRESHOLDS:
+            _check_not_rounded(values, np.dtype(f"f{leaves[0].byte_width}"))
         return exact_array(values, column if needs_type else None)
 
     @staticmethod
@@ -984,6 +986,15 @@ class TableConverter:
 def _cached_nulls(rows: int, name: str) -> pa.Array:
     """Returns a null column of an untyped topic. Successive tables often have the same length and no keys."""
     return nulls(rows, DEFAULT_SCHEMA.field(name).type)
+
+
+def _check_not_rounded(values: Iterable[Any], dtype: np.dtype[Any]) -> None:
+    """Rejects NumPy arrays of floats that `exact_array` would round, because tables are converted without rounding."""
+    for value in values:
+        if isinstance(value, np.ndarray) and value.dtype.kind == "f" and value.itemsize > dtype.itemsize:
+            with np.errstate(over="ignore"):
+                if not np.array_equal(value.astype(dtype), value, equal_nan=True):
+                    raise ValueError("values would lose digits")
 
 
 def _index_column_name(name: Any, level: int, column_names: list[str]) -> str:

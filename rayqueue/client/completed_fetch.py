@@ -41,7 +41,6 @@ from rayqueue.protocol.batches import (
     unpack_entries,
 )
 from rayqueue.protocol.column_types import ColumnType
-from rayqueue.protocol.schemas import leaf_types
 from rayqueue.protocol.small_batches import Records
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
@@ -340,13 +339,14 @@ class DecodedBatches:
             return self._deserialized(self.raw_values, "value")
         table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
         types = self.layout.types
-        if not self.layout.has_nanosecond_times and not any(kind.has_pickles for kind in types.values()):
+        # Python objects are unpickled only when their message is accessed.
+        if not any(kind.has_pickles for kind in types.values()):
             with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
                 columns = [
                     list(chain.from_iterable(to_python(chunk, kind) for chunk in table.column(name).chunks))
                     for name, kind in types.items()
                 ]
-                return [dict(zip(types, row, strict=True)) for row in zip(*columns, strict=True)]
+                return list(map(dict, map(zip, repeat(list(types)), zip(*columns, strict=True))))
         return _LazyColumn(partial(_convert_row, table, types), self._name, self.offsets)
 
     @property
@@ -396,22 +396,9 @@ def _convert_row(table: pa.Table, types: dict[str, ColumnType], row: int) -> dic
     values = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         try:
-            if pa.time64("ns") in leaf_types(column.type):
-                _check_nanoseconds(column[row])
             (values[name],) = to_python(column.slice(row, 1).combine_chunks(), types[name])
         except CONVERSION_ERRORS as error:
             raise SerializationError(
                 f"Column {name!r} ({types[name]}) has no Python value ({error}). Use consume_arrow() to read it."
             ) from error
     return values
-
-
-def _check_nanoseconds(value: pa.Scalar) -> None:
-    """Rejects a time of day with nanoseconds at any level of nesting, because Arrow would drop them silently."""
-    if not value.is_valid:
-        return
-    if isinstance(value, pa.Time64Scalar) and value.type.unit == "ns" and value.value % 1000:
-        raise ValueError("datetime.time cannot represent nanoseconds")
-    if isinstance(value, (pa.StructScalar, pa.ListScalar)):
-        for item in value.values() if isinstance(value, pa.StructScalar) else value.values:
-            _check_nanoseconds(item)

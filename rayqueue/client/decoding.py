@@ -29,9 +29,11 @@ from rayqueue.protocol.column_types import (
     validity,
     with_children,
 )
+from rayqueue.protocol.schemas import leaf_types
 
 log = logging.getLogger("rayqueue.consumer")
 
+_NANOSECOND_TIME = pa.time64("ns")
 _PICKLE_OPCODES = frozenset(opcode.code.encode("latin-1") for opcode in pickletools.opcodes)
 # A pickle can refer to a function only with STACK_GLOBAL, with EXT1 to EXT4, or with a name that ends in a newline.
 _PICKLE_IMPORT = re.compile(rb"[\n\x82-\x84\x93]")
@@ -155,8 +157,9 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
     A tensor becomes a NumPy array with its own memory. A Python object is unpickled unless its type is opaque.
 
     Raises:
-        ValueError: An object cannot be unpickled, or an extension type rejects a value.
+        ValueError: An object cannot be unpickled, an extension type rejects a value, or Python cannot represent one.
     """
+    _check_nanoseconds(stored)
     if not column.has_extension:
         return stored.to_pylist()
     if column.is_pickled and not column.is_opaque:
@@ -188,6 +191,17 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
         return values
     present = iter(values)
     return [next(present) if is_valid else None for is_valid in validity(stored)]
+
+
+def _check_nanoseconds(stored: pa.Array) -> None:
+    """Rejects a time of day with nanoseconds at any level of nesting, because Arrow would drop them silently."""
+    if _NANOSECOND_TIME not in leaf_types(stored.type):
+        return
+    if stored.type.num_fields:
+        for child in flatten(stored):
+            _check_nanoseconds(child)
+    elif (fixed_width_values(stored.drop_null(), np.dtype(np.int64)) % 1000).any():
+        raise ValueError("datetime.time cannot represent nanoseconds")
 
 
 def _unpickle(data: bytes) -> Any:

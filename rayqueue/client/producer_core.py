@@ -183,7 +183,11 @@ class ProducerCore:
         if key is not None and key != row.get(topic.key_column):
             source = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
             raise SchemaMismatch(f"Topic {topic.name!r} is typed and {source}. Omit the key argument.")
-        return copy, copy.get(topic.partition_column), RECORD_OVERHEAD + size
+        return (
+            copy,
+            None if topic.partition_column is None else copy.get(topic.partition_column),
+            RECORD_OVERHEAD + size,
+        )
 
     def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
         if size > topic.max_message_bytes:

@@ -21,7 +21,6 @@ from rayqueue.protocol.schemas import (
     TIMESTAMP_TYPE,
     declared_type,
     deserialize_schema,
-    leaf_types,
     metadata_column,
 )
 
@@ -92,7 +91,6 @@ class TopicLayout:
         key_column: The key column of a typed topic, or "".
         log_schema: The schema of the batches in the log.
         has_default_schema: Whether that is the schema of untyped topics.
-        has_nanosecond_times: Whether a column contains the type `time64[ns]`, which Python cannot always represent.
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
         metadata_columns: The names of the metadata columns, which differ from `value_columns`.
         schema_key: A value that is equal for topics whose tables can be concatenated.
@@ -105,7 +103,6 @@ class TopicLayout:
         self.key_column = info.key_column
         self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
         self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
-        self.has_nanosecond_times = any(pa.time64("ns") in leaf_types(field.type) for field in self.log_schema)
         self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
         self.metadata_columns = MetadataColumns.beside(self.value_columns)
         self.schema_key = info.schema if self.typed else b""
@@ -308,7 +305,7 @@ def to_dataframe(table: pa.Table) -> Any:
                 wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
                 table = table.set_column(index, field.name, column.cast(wide))
             elif pa.types.is_nested(field.type) and not all(map(_is_exact_in_numpy, column.chunks)):
-                objects[index] = np.fromiter(column.to_pylist(), object, len(column))
+                objects[index] = to_objects(column, kind)
             if index in objects:
                 table = table.set_column(index, field.name, pa.nulls(len(column)))
         frame = table.to_pandas()

@@ -37,7 +37,7 @@ def items_from_numpy(array: npt.NDArray[Any], kind: pa.DataType) -> pa.Array | N
     types, source = pa.types, array.dtype.kind
     if source == "b" and types.is_boolean(kind):
         return pa.Array.from_buffers(kind, array.size, [None, pa.py_buffer(np.packbits(array, bitorder="little"))])
-    if source not in "iuf" or not (types.is_integer(kind) or types.is_floating(kind)):
+    if source not in "iuf" or array.itemsize > 8 or not (types.is_integer(kind) or types.is_floating(kind)):
         return None
     letter = "f" if types.is_floating(kind) else "i" if types.is_signed_integer(kind) else "u"
     dtype = np.dtype(f"{letter}{kind.byte_width}")
@@ -151,7 +151,7 @@ def _uniform_lists(items: pa.Array, count: int, length: int, kind: pa.DataType) 
         if count and length != kind.list_size:
             raise ValueError(f"expected {kind.list_size} items, not {length}")
         return _from_offsets(items, count, None, kind)
-    offsets = np.arange(count + 1, dtype=_offset_dtype(items, kind))
+    offsets: npt.NDArray[Any] = np.arange(count + 1, dtype=_offset_dtype(items, kind))
     offsets *= length
     return _from_offsets(items, count, offsets, kind)
 

@@ -253,6 +253,30 @@ def test_array_can_be_reused_after_produce(env: Env, target):
     np.testing.assert_array_equal(env.read(topic)[0].value["x"], IMAGES[0])
 
 
+def test_floats_are_rounded_only_in_rows(env: Env):
+    topic, vector = env.topic(schema=pa.schema({"x": ArrowTensorTypeV2((2,), pa.float32())})), np.array([0.1, np.nan])
+    write_rows(env, topic, [{"x": vector}])
+    np.testing.assert_array_equal(env.read(topic)[0].value["x"], vector.astype(np.float32), strict=True)
+    with pytest.raises(errors.SchemaMismatch):
+        write_rows(env, topic, [{"x": vector * 1e300}])
+    for table in (pd.DataFrame({"x": [vector]}), {"x": vector[np.newaxis]}):
+        with pytest.raises(errors.SchemaMismatch):
+            env.write_table(topic, table)
+
+
+def test_arrows_variable_shape_tensor(env: Env):
+    """pyarrow has no constructor for this canonical type."""
+    storage = pa.struct({"data": pa.list_(PIXELS), "shape": pa.list_(pa.int32(), 3)})
+    keys = {"ARROW:extension:name": "arrow.variable_shape_tensor", "ARROW:extension:metadata": "{}"}
+    schema = pa.ipc.read_schema(pa.schema([pa.field("x", storage, metadata=keys)]).serialize())
+    topic, rows = env.topic(schema=schema), [{"x": IMAGES[0]}, {"x": None}, {"x": IMAGES[1, :1]}]
+    write_rows(env, topic, rows)
+    table = read_table(env, topic, ["x"])
+    assert table.schema == schema
+    env.write_table(topic, table)
+    np.testing.assert_equal([message.value for message in env.read(topic)], rows * 2)
+
+
 def test_training_batches_contain_stacked_tensors(env: Env):
     kinds = {name: kind for name, kind in ARRAY_TYPES.items() if name != "lists"}
     topic = env.topic(schema=pa.schema({**kinds, "box": ArrowPythonObjectType()}))

@@ -189,7 +189,7 @@ def test_integers_rounded_by_numpy_are_rejected(env: Env) -> None:
         rayqueue.write_topic(wide, topic, bootstrap_servers=env.servers)
 
 
-def test_numpy_arrays_are_stored_as_lists(env: Env) -> None:
+def test_numpy_arrays_are_written_to_lists_and_tensors(env: Env) -> None:
     def embed(batch: dict[str, Any]) -> dict[str, Any]:
         vectors = batch["id"].astype("float32")[:, None] * np.ones(4, "float32")
         return {
@@ -205,5 +205,5 @@ def test_numpy_arrays_are_stored_as_lists(env: Env) -> None:
         topic = env.topic(schema=schema)
         assert rayqueue.write_topic(made, topic, bootstrap_servers=env.servers).records == 6
         with env.consumer(topic, stop_at="latest") as consumer:
-            last = next(consumer.iter_batches(columns=asked.names)).to_pylist()[-1]
+            last = {name: np.array(value).tolist() for name, value in list(consumer)[-1].value.items()}
         assert last == {"flat": [5.0] * 4, "square": [[5.0, 5.0], [5.0, 5.0]], "ragged": [1.0, 1.0]}
