@@ -118,16 +118,21 @@ class Network:
         self._switch = _Namespaces(["--net"], "echo ready; cat > /dev/null")
         self._switch.configure_network("link add bridge0 type bridge", "link set bridge0 up")
 
-    def add_host(self, python: str | Path = sys.executable) -> Host:
-        """Boots a new host with an empty disk.
+    def add_host(self, python: str | Path = sys.executable, disk_from: Host | None = None) -> Host:
+        """Boots a new host.
 
         Args:
             python: The interpreter with which the host runs Ray and Python functions.
+            disk_from: A powered-off host whose disk moves to the new host. By default, the new disk is empty.
         """
         if len(self._hosts) == MAX_HOSTS:
             raise ValueError(f"A network has at most {MAX_HOSTS} hosts.")
         host = Host(len(self._hosts) + 1, self.directory, self._switch, self.environment, Path(python))
         self._hosts.append(host)
+        if disk_from is not None:
+            assert not disk_from.is_running, f"{disk_from} still uses its disk."
+            host.directory.mkdir()
+            (disk_from.directory / "disk").rename(host.directory / "disk")
         host.boot()
         return host
 

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 import rayqueue
-from tests.multihost.hosts import Network
+from tests.multihost.hosts import Host, Network
 from tests.multihost.ray_cluster import (
+    BROKER_LABEL,
     FAST_REPLACEMENT,
     RayCluster,
     addresses,
@@ -84,7 +85,84 @@ def test_stable_node_that_joined_later_replaces_a_lost_node(network: Network) ->
     assert cluster.read("events") == list(range(200))
 
 
+def active_coordinator_host(cluster: RayCluster, hosts: list[Host]) -> Host:
+    endpoint = cluster.status().coordinator.endpoint
+    (host,) = (host for host in hosts if endpoint.startswith(f"{host.address}:"))
+    return host
+
+
+def test_node_of_the_active_coordinator_is_drained_and_then_another_is_lost_under_load(network: Network) -> None:
+    cluster = RayCluster(network)
+    brokers = cluster.add_nodes(3, labels=BROKER_LABEL)
+    cluster.start_rayqueue(FAST_REPLACEMENT, node_selector=BROKER_LABEL)
+    cluster.wait_until_healthy(brokers, voters=3)
+    cluster.create_topic("events", partitions=6, replication_factor=3)
+
+    with continuous_traffic(cluster.head, "events") as wait_for_progress:
+        # No node is free yet, so the leaders move at once and the replicas have to wait.
+        drained = active_coordinator_host(cluster, brokers)
+        drained_id = broker_id(cluster.status(), drained)
+        cluster.preempt(drained)
+        status = cluster.wait_for(
+            lambda status: all(one.leader != drained_id for topic in status.topics for one in topic.partitions),
+            "the leaders to leave the drained node",
+        )
+        assert [len(partition) for partition in replicas(status, "events")] == [3] * 6
+        brokers.remove(drained)
+        brokers += cluster.add_nodes(1, labels=BROKER_LABEL)
+        cluster.wait_until_healthy(brokers, voters=3)
+        drained.power_off(keep_disk=False)
+        wait_for_progress()
+
+        lost = active_coordinator_host(cluster, brokers)
+        brokers.remove(lost)
+        lost.power_off(keep_disk=False)
+        wait_for_progress()
+        brokers += cluster.add_nodes(1, labels=BROKER_LABEL)
+        status = cluster.wait_until_healthy(brokers, voters=3)
+
+    assert [len(partition) for partition in replicas(status, "events")] == [3] * 6
+
+
+def test_disks_keep_their_brokers_when_they_move_to_hosts_with_new_addresses(network: Network) -> None:
+    """KubeRay does this when it recreates one pod, and to all pods after the head is lost."""
+
+    def recreate(host: Host) -> Host:
+        successor = network.add_host(disk_from=host)
+        cluster.join(successor, labels=BROKER_LABEL)
+        return successor
+
+    cluster = RayCluster(network)
+    brokers = cluster.add_nodes(3, labels=BROKER_LABEL)
+    cluster.start_rayqueue(node_selector=BROKER_LABEL)
+    status = cluster.wait_until_healthy(brokers, voters=3)
+    ids = [broker_id(status, host) for host in brokers]
+    cluster.create_topic("events", partitions=6, replication_factor=3)
+    cluster.create_topic("kept", partitions=3, replication_factor=3)
+    cluster.write("kept", range(100))
+
+    with continuous_traffic(cluster.head, "events"):
+        index = brokers.index(active_coordinator_host(cluster, brokers))
+        brokers[index].power_off()
+        brokers[index] = recreate(brokers[index])
+        status = cluster.wait_until_healthy(brokers, voters=3)
+        assert [broker_id(status, host) for host in brokers] == ids
+
+    for host in (cluster.head, *brokers):
+        host.power_off()
+    cluster = RayCluster(network)
+    brokers = [recreate(host) for host in brokers]
+    cluster.start_rayqueue(node_selector=BROKER_LABEL)
+
+    status = cluster.wait_until_healthy(brokers, voters=3)
+    assert [broker_id(status, host) for host in brokers] == ids
+    assert cluster.read("kept") == list(range(100))
+
+
 def test_quorum_recovers_from_one_voter_and_survives_the_return_of_the_old_disks(network: Network) -> None:
+    def min_insync_replicas(status: rayqueue.ClusterStatus) -> set[int]:
+        return {one.min_isr for topic in status.topics if topic.name == "events" for one in topic.partitions}
+
     cluster = RayCluster(network)
     old = cluster.add_nodes(2)
     cluster.start_rayqueue(FAST_REPLACEMENT)
@@ -97,14 +175,17 @@ def test_quorum_recovers_from_one_voter_and_survives_the_return_of_the_old_disks
 
     cluster.head.run("rayqueue", "quorum", "recover", "--yes")
 
+    assert cluster.read("events") == list(range(100))
+    cluster.write("events", range(100, 150))
+    assert min_insync_replicas(cluster.status()) == {1}
     cluster.create_topic("after-recovery", replication_factor=1)
     cluster.write("after-recovery", range(10))
 
-    # The old topic needs the new nodes, because it has fewer than `min.insync.replicas` replicas.
     new = cluster.add_nodes(2)
     status = cluster.wait_until_healthy([cluster.head, *new], voters=3)
     assert [len(brokers) for brokers in replicas(status, "events")] == [3, 3, 3]
-    cluster.write("events", range(100, 200))
+    cluster.wait_for(lambda status: min_insync_replicas(status) == {2}, "min.insync.replicas to be restored")
+    cluster.write("events", range(150, 200))
 
     # The two old disks are a majority of the old quorum. They must not bring back the old metadata.
     for host in old:
