@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import ray
 from ray.data import DataContext, Dataset, Datasink
 from ray.data.block import Block, BlockAccessor
 
+from rayqueue.actors.deployment.jobs import uses_ray_client
+from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
 from rayqueue.client.accumulator import ProducerTopic
 from rayqueue.client.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.decoding import to_declared
@@ -51,6 +54,8 @@ def write_topic(
     rows in the same order. Rows with a key go to the key's partition, in the order of their task. Rows without a key
     are spread over all partitions.
 
+    Through Ray Client (`ray://`), a task on the head node executes the dataset.
+
     Args:
         dataset: The dataset. Its columns must be those that `Producer.produce_batch` expects.
         topic: The name of the topic.
@@ -89,8 +94,8 @@ def write_topic(
         sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)
         log.info("Started write %d to topic %s", write_id, topic)
         try:
-            dataset.write_datasink(sink, ray_remote_args=ray_remote_args, concurrency=concurrency)
-            return TopicWrite(write_id, sink.records, find_written(client, info, write_id, starts))
+            records = _execute(dataset, sink, {"ray_remote_args": ray_remote_args, "concurrency": concurrency})
+            return TopicWrite(write_id, records, find_written(client, info, write_id, starts))
         except Exception as error:
             failure = WriteFailed(
                 f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. To find the records that were "
@@ -98,6 +103,21 @@ def write_topic(
             )
             failure.write_id = write_id
             raise failure from error
+
+
+def _execute(dataset: Dataset, sink: TopicDatasink, options: dict[str, Any]) -> int:
+    """Executes the write and returns the number of records. Through Ray Client, a task on the head node does that."""
+    if not uses_ray_client():
+        dataset.write_datasink(sink, **options)
+        return sink.records
+    # A second execution could divide the rows among the tasks differently, so Ray must not retry this task.
+    remote: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(_execute)
+    task = remote.remote(dataset, sink, options)
+    try:
+        return ray.get(task)
+    except KeyboardInterrupt:
+        ray.cancel(task)
+        raise
 
 
 def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> None:

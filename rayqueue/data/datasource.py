@@ -28,9 +28,12 @@ import numpy as np
 import pyarrow as pa
 import ray
 import ray.data
+from ray.data._internal.execution.execution_callback import ExecutionCallback
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
+from rayqueue.actors.deployment.jobs import uses_ray_client
+from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
 from rayqueue.client.arguments import column_names
 from rayqueue.client.decoding import column_to_storage, to_declared
 from rayqueue.client.metadata import PartitionQuery
@@ -48,7 +51,7 @@ from rayqueue.data.topic_range import (
     check_available,
     resolve_range,
 )
-from rayqueue.errors import RangeChanged
+from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.protocol.column_types import ColumnType
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
@@ -99,6 +102,9 @@ def read_topic(
 
     On a compacted topic or with `on_missing="earliest"`, an execution returns the records that remain at that time.
     `count()` still returns the number at the time of this call.
+
+    Ray Data cannot execute datasets through Ray Client (`ray://`). There you can transform the dataset and pass it to
+    `write_topic` or to a remote task. Executing it locally raises `ConfigError`.
 
     Args:
         topic: The name of a topic, or a `TopicRange`.
@@ -154,7 +160,23 @@ def read_topic(
         node: TopicDatasource(offsets, assigned, schema, column_bytes, task_options)
         for node, assigned in by_node.items()
     }
-    return _create_dataset(sources, override_num_blocks, concurrency, ray_options)
+    dataset = _create_dataset(sources, override_num_blocks, concurrency, ray_options)
+    if uses_ray_client():
+        context = dataset.context
+        context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, _RayClientCheck]
+    return dataset
+
+
+class _RayClientCheck(ExecutionCallback):
+    """Replaces Ray's `AttributeError` with a clear error. Ray Data creates this object before it executes a dataset."""
+
+    def __init__(self) -> None:
+        if uses_ray_client():
+            raise ConfigError(
+                "Ray Data cannot execute a dataset in a process that is connected through Ray Client. Pass the dataset "
+                "to a remote task, as in ray.get(ray.remote(lambda ds: ds.take_all()).remote(dataset)), or submit the "
+                "script as a Ray job."
+            )
 
 
 def _create_dataset(
@@ -456,7 +478,8 @@ class _SplitReader:
         with closing(RangeReader(self.options.connection, self.options.on_missing)) as reader:
             tables = reader.read(self.offsets, columns)
             if self.options.journal is None:
-                checked = rebatch(self._require_all_offsets(tables), self.table_rows, names.computed)
+                selected = (table.select(self.columns) for table in self._require_all_offsets(tables))
+                checked = rebatch(selected, self.table_rows, names.computed)
             else:
                 checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
             for table in checked:
@@ -519,7 +542,7 @@ def _is_first_attempt() -> bool:
 def _get_journal() -> Any:
     """Returns the actor that compares the attempts of read tasks.
 
-    The datasets of a process share one actor, and Ray stops it when all of them have been released.
+    The datasets of a process share one actor, except through Ray Client. Ray stops it when they have been released.
     """
 
     # Ray pickles a local class by value, so the actor's process does not have to import Ray Data.
@@ -534,13 +557,15 @@ def _get_journal() -> Any:
                 digests.append(digest)
             return digests[index] == digest
 
+    # The actor ends with the driver anyway, so it runs on the driver's node. For Ray Client, that is the head node.
+    actor_class: Any = ray.remote(num_cpus=0)(ReadJournal)
+    if uses_ray_client():
+        return actor_class.options(resources={HEAD_RESOURCE: 0.001}).remote()
     context = ray.get_runtime_context()
     node_id, job_id = context.get_node_id(), context.get_job_id()
     journal = _journals.get((node_id, job_id))
     if journal is None:
-        # The actor ends with this process anyway. On the same node, it does not depend on any other node.
-        actor_class = ray.remote(num_cpus=0, label_selector={"ray.io/node-id": node_id})(ReadJournal)
-        journal = _journals[node_id, job_id] = actor_class.remote()
+        journal = _journals[node_id, job_id] = actor_class.options(label_selector={"ray.io/node-id": node_id}).remote()
     return journal
 
 

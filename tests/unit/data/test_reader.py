@@ -1,4 +1,4 @@
-"""The range reader beyond_the_end `read_topic`, `train_iterator` and `to_parquet`."""
+"""The range reader behind `read_topic`, `train_iterator` and `to_parquet`."""
 
 from __future__ import annotations
 
