@@ -27,6 +27,7 @@ from rayqueue.data.train import (
     shuffle_blocks,
 )
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
+from tests.acceptance.column_samples import TENSORS
 from tests.acceptance.support import Env
 from tests.acceptance.test_train_iterator import Place, filled, places, workers
 from tests.interrupting import Interrupter, codes_of
@@ -276,3 +277,12 @@ def test_torch_format_requires_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)  # This makes the import fail.
     with pytest.raises(ConfigError):
         batch_converter("torch")
+
+
+def test_tensor_columns_are_stacked_or_listed(tensors: Convert) -> None:
+    batch = tensors(pa.table({"fixed": TENSORS["Ray tensor"], "ragged": TENSORS["Ray ragged tensor"]}).drop_null())
+    assert batch["fixed"].shape == (2, 4, 2, 3) and batch["fixed"].flags.writeable
+    assert [image.shape for image in batch["ragged"]] == [(4, 2, 3), (3, 2, 3)]
+    for name in ("Ray tensor", "Ray ragged tensor"):
+        with pytest.raises(SchemaMismatch):
+            tensors(pa.table({"with_null": TENSORS[name]}))
