@@ -25,7 +25,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.planner import Node, eligible_nodes, least_loaded
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, RayQueueError, StorageError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rayqueue.cluster")
 
 PROBE_TIMEOUT_S = 60.0
 RUNTIME_ENV_TIMEOUT_S = 600.0

@@ -43,6 +43,11 @@ def exit_on_signal(number: signal.Signals) -> None:
     signal.signal(number, lambda *_: sys.exit(128 + number))
 
 
+class _ProgressFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return ("Warning: " if record.levelno >= logging.WARNING else "") + record.getMessage()
+
+
 @contextmanager
 def show_progress() -> Iterator[None]:
     """Print the steps that the deployment code logs, unless RAYQUEUE_LOG already enables logging."""
@@ -52,6 +57,7 @@ def show_progress() -> Iterator[None]:
         return
     logger = logging.getLogger("rayqueue.cluster")
     handler, level = logging.StreamHandler(sys.stderr), logger.level
+    handler.setFormatter(_ProgressFormatter())
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
     try:
