@@ -79,11 +79,13 @@ def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> Cluster
 
 @on_cluster
 def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
-    """Probes all nodes. Returns their reports, and the ids of the nodes that have or could get the cluster's data."""
+    """Probes all nodes. Returns their reports, and the ids of the nodes on which the cluster may start a broker."""
     running = _running_options(name)
     reports, _ = nodes.probe_all(running.requested_data_dir if running else default_data_dir(name, os.environ))
     eligible = eligible_nodes(reports, running.node_selector if running else {})
-    return reports, {report.node_id for report in reports if report.has_data or report in eligible}
+    # A node with running actors may have rayqueue from the cluster's runtime environment, which this job lacks.
+    in_use = {node_id for node_id, _ in ray_actors.actor_pids(name)}
+    return reports, {report.node_id for report in reports if report.has_data or report in eligible} - in_use
 
 
 def _running_options(name: str) -> CoordinatorOptions | None:

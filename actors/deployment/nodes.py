@@ -201,12 +201,9 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
     version, import_error = result.pop("version", ""), result.pop("import_error", "")
     if version == rayqueue.__version__ and not import_error:
         return dataclasses.replace(node, is_usable=True, **result)
-    finding = f"has rayqueue {version}" if version else "cannot import rayqueue"
-    problem = (
-        f"Node {node} {finding}{f' ({import_error})' if import_error else ''}. Install "
-        f"rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
-    )
-    return dataclasses.replace(node, error=ConfigError(problem), **result)
+    finding = f"cannot import rayqueue ({import_error})" if import_error else f"has rayqueue {version}"
+    advice = f"Install rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
+    return dataclasses.replace(node, error=ConfigError(f"Node {node} {finding}. {advice}"), **result)
 
 
 def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:

@@ -151,7 +151,12 @@ def _check_ray(name: str) -> Iterator[Check]:
         elif node.node_id in needed:
             yield Check(f"node {node}", FAIL, str(node.error), "This node cannot run a broker until you fix that.")
         else:
-            yield Check(f"node {node}", WARN, str(node.error), "This matters only if clients run on this node.")
+            yield Check(
+                f"node {node}",
+                WARN,
+                str(node.error),
+                "The cluster does not depend on this, but clients on the node do.",
+            )
 
 
 # The cluster

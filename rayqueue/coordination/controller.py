@@ -463,8 +463,8 @@ class BackgroundTasks:
             for key in sorted(state.reassigning):
                 if records := partitions.complete_reassignment(state, state.partition(*key)):
                     yield records
-            if records := recovery.restore_min_isr(state):
-                yield records
+            if restored := recovery.restore_min_isr(state):
+                yield restored
             unfinished = [drain for drain in state.drains.values() if state.replica_counts[drain.broker_id]]
             if unfinished != self._drains:
                 self._drains, self._drain_ms = unfinished, now_ms
@@ -481,7 +481,8 @@ class BackgroundTasks:
             }
         if self._drains and now_ms >= self._drain_ms:
             self._drain_ms = now_ms + DRAIN_STEP_MS
-            yield from ([move] for move in drains.move_partitions(state))
+            for move in drains.move_partitions(state):
+                yield [move]
         for key in [key for key, deadline_ms in self._unclean_deadlines.items() if now_ms >= deadline_ms]:
             del self._unclean_deadlines[key]  # If no replica is connected, the next state change restarts the timer.
             if record := partitions.elect_unclean(state, state.partition(*key)):
