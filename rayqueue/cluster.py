@@ -9,6 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -26,7 +27,7 @@ from rayqueue.coordination.placement import Location, plan_rebalance
 from rayqueue.coordination.planner import check_selector
 from rayqueue.coordination.recovery import QuorumRecovery
 from rayqueue.coordination.topics import check_cluster_config
-from rayqueue.errors import ConfigError, RequestTimeout
+from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
 from rayqueue.progress import progress_bar
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
 
@@ -139,20 +140,18 @@ class Cluster:
             ConfigError: The broker does not exist, it is the last one, or the removal was cancelled.
             InvalidReplicationFactor: A partition has more replicas than there would be brokers.
             NotEnoughReplicas: One of the broker's partitions is offline, so it cannot be copied.
+            BrokerNotAvailable: The cluster has no active coordinator.
             RequestTimeout: The removal did not complete in time.
         """
 
-        def is_removed(overview: ClusterOverview) -> bool:
-            if any(b.broker_id == broker_id and b.drain is not DrainReason.REMOVAL for b in overview.metadata.brokers):
-                raise ConfigError(f"The removal of broker {broker_id} was cancelled.")
-            return overview.placement.is_complete and broker_id not in overview.placement.removing
-
+        deadline = _deadline(timeout_s)
         request = RemoveBroker(_check_broker_id(broker_id), _parse_throttle(throttle) or 0)
         with ray_session.attached():
             processes = lifecycle.actor_pids(self.name)
-            lifecycle.request_removal(self.name, request)
+            lifecycle.request_removal(self.name, request, _time_left(deadline))
             description = f"Moving partitions off broker {broker_id}"
-            self._wait_for_moves(description, lambda p: broker_id in p.replicas, _deadline(timeout_s), is_removed)
+            is_removed = partial(_is_removed, broker_id)
+            self._wait_for_moves(description, lambda p: broker_id in p.replicas, deadline, is_removed)
             lifecycle.wait_for_killed_actors(self.name, processes)
 
     def cancel_broker_removal(self, broker_id: int) -> None:
@@ -182,11 +181,12 @@ class Cluster:
             The number of partitions that got other replicas or another preferred leader.
 
         Raises:
+            BrokerNotAvailable: The cluster has no active coordinator.
             RequestTimeout: The moves did not complete in time.
         """
 
         def is_moving(partition: PartitionInfo) -> bool:
-            return bool(partition.adding or partition.removing)
+            return bool(partition.adding or partition.removing) and partition.leader_online
 
         rate, deadline = _parse_throttle(throttle), _deadline(timeout_s)
         with ray_session.attached(), AdminClient(cluster=self.name) as admin:
@@ -209,7 +209,7 @@ class Cluster:
         """Shows a progress bar until no partition is pending and the overview is complete, and returns the overview."""
 
         def poll() -> tuple[ClusterOverview, int]:
-            overview = lifecycle.overview(self.name, lifecycle.START_TIMEOUT_S)
+            overview = lifecycle.overview(self.name, _time_left(deadline))
             return overview, sum(is_pending(one) for topic in overview.metadata.topics for one in topic.partitions)
 
         overview, pending = poll()
@@ -225,6 +225,22 @@ class Cluster:
                 advance(previous - pending)
         self._update(overview)
         return overview
+
+
+def _is_removed(broker_id: int, overview: ClusterOverview) -> bool:
+    """Returns whether the removal of a broker is complete, and raises an error if it cannot complete."""
+    broker = next((one for one in overview.metadata.brokers if one.broker_id == broker_id), None)
+    if broker is not None and broker.drain is not DrainReason.REMOVAL:
+        raise ConfigError(f"The removal of broker {broker_id} was cancelled.")
+    if broker is not None and not broker.alive:
+        for topic in overview.metadata.topics:
+            for partition in topic.partitions:
+                if broker_id in partition.replicas and not partition.leader_online:
+                    raise NotEnoughReplicas(
+                        f"Broker {broker_id} went offline before partition {topic.name}-{partition.partition} had been "
+                        "copied. The removal continues when you start the broker again, or delete the topic."
+                    )
+    return overview.placement.is_complete and broker_id not in overview.placement.removing
 
 
 def _plan_rebalance(overview: ClusterOverview) -> dict[tuple[str, int], list[int]]:
@@ -255,6 +271,11 @@ def _parse_throttle(throttle: int | str | None) -> int | None:
 
 def _deadline(timeout_s: float | None) -> float:
     return float("inf") if timeout_s is None else time.monotonic() + timeout_s
+
+
+def _time_left(deadline: float) -> float:
+    """Returns how long to wait for the active coordinator. The minimum lets a healthy one respond."""
+    return min(lifecycle.START_TIMEOUT_S, max(lifecycle.OVERVIEW_ATTEMPT_S, deadline - time.monotonic()))
 
 
 def start(
@@ -323,6 +344,12 @@ def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
             f"Cluster {overview.options.name!r} has brokers on only {used} of the {nodes} Ray nodes. It needs brokers "
             "on three nodes to survive the loss of one. By default, spot nodes, GPU nodes and nodes that join later "
             "get no broker. Choose the nodes with node_selector, or run 'rayqueue broker add'."
+        )
+    elif (voter_nodes := len(set(overview.placement.coordinators.values()))) < DEFAULT_REPLICAS_MAX <= used:
+        log.warning(
+            f"Cluster {overview.options.name!r} keeps its metadata on only {voter_nodes} of its nodes, because "
+            "coordinators stay off spot and GPU nodes. It needs brokers on three stable nodes to survive the "
+            "loss of one."
         )
 
 

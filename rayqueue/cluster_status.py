@@ -30,8 +30,8 @@ class ProcessStatus:
         log_file: The path of the log file on its node.
         started_ms: The time of the most recent start in milliseconds since the epoch, or 0 if it is unknown.
         coordinator_id: The id of a coordinator, or -1.
-        standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created. For a
-            broker that is out of service, `"removing"`, `"draining"` or `"lost"`.
+        standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
+        drain: For a broker that is out of service, `"removing"`, `"draining"` or `"lost"`. Otherwise `""`.
     """
 
     role: str
@@ -47,6 +47,7 @@ class ProcessStatus:
     started_ms: int = 0
     coordinator_id: int = -1
     standing: str = ""
+    drain: str = ""
 
 
 @dataclass(frozen=True)
@@ -389,9 +390,9 @@ def drain_problems(status: ClusterStatus) -> list[str]:
     problems = []
     for broker in status.brokers:
         partitions = [p for t in status.topics for p in t.partitions if broker.broker_id in p.replicas]
-        if broker.standing and (stuck := sum(broker.broker_id not in p.removing for p in partitions)):
+        if broker.drain and (stuck := sum(broker.broker_id not in p.removing for p in partitions)):
             problems.append(
-                f"Broker {broker.broker_id} is out of service ({broker.standing}), and {stuck} of its replicas have "
+                f"Broker {broker.broker_id} is out of service ({broker.drain}), and {stuck} of its replicas have "
                 "not started to move. They need an online leader and another broker. If no broker is starting, add a "
                 "node or run 'rayqueue broker add'."
             )
@@ -446,7 +447,7 @@ def _process_name(process: ProcessStatus) -> str:
 
 
 def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
-    state = process.standing if process.standing and process.state == "running" else process.state
+    state = (process.standing or process.drain or process.state) if process.state == "running" else process.state
     return _process_name(process), state, process.endpoint or "-", process.node_id[:8] or "-"
 
 

@@ -95,17 +95,24 @@ def _running_options(name: str) -> CoordinatorOptions | None:
     return next(iter(responses.values()), None)
 
 
-def _call_active(name: str, method: str, *args: Any, retry_on: type[RayQueueError] = BrokerNotAvailable) -> Any:
+def _call_active(
+    name: str,
+    method: str,
+    *args: Any,
+    timeout_s: float = START_TIMEOUT_S,
+    retry_on: type[RayQueueError] = BrokerNotAvailable,
+) -> Any:
     """Calls the active coordinator. A method that is not idempotent must be retried only on `NotController`."""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while True:
-        active = ray_actors.find(coordinator_name(name, overview(name, START_TIMEOUT_S).options.coordinator_id))
+        coordinator_id = overview(name, deadline - time.monotonic()).options.coordinator_id
+        active = ray_actors.find(coordinator_name(name, coordinator_id))
         try:
             if active is not None:
-                return ray_actors.call(active, method, *args, timeout_s=START_TIMEOUT_S)
+                return ray_actors.call(active, method, *args, timeout_s=max(0.1, deadline - time.monotonic()))
         except retry_on as error:
             if time.monotonic() > deadline:
-                raise RequestTimeout(f"The request did not complete within {START_TIMEOUT_S:g} s. {error}") from error
+                raise RequestTimeout(f"The request did not complete within {timeout_s:g} s. {error}") from error
         time.sleep(POLL_INTERVAL_S)
 
 
@@ -371,9 +378,9 @@ def add_broker(name: str, node: str | None) -> tuple[int, ClusterOverview]:
 
 
 @on_cluster
-def request_removal(name: str, request: RemoveBroker) -> None:
+def request_removal(name: str, request: RemoveBroker, timeout_s: float = START_TIMEOUT_S) -> None:
     """Starts or cancels the removal of a broker, without waiting for its replicas to move."""
-    _call_active(name, "remove_broker", request)
+    _call_active(name, "remove_broker", request, timeout_s=timeout_s)
 
 
 @on_cluster

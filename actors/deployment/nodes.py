@@ -149,22 +149,21 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
             entries = []
         if "identity.json" in entries:
             raise ValueError(f"It belongs to a single broker or coordinator. The cluster's directory is {root.parent}.")
-        brokers, coordinators, cluster_ids = set(), {}, set()
+        brokers: dict[int, str] = {}
+        coordinators: dict[int, str] = {}
+        cluster_ids = set()
         for entry in entries:
             path = root / entry / "identity.json"
             if (match := re.fullmatch(r"(coordinator-)?([0-9]+)", entry)) and path.exists():
                 identity = json.loads(path.read_bytes())
                 cluster_ids.add(identity["cluster_id"])
-                if match[1]:
-                    coordinators[int(match[2])] = identity["directory_id"]
-                else:
-                    brokers.add(int(match[2]))
+                (coordinators if match[1] else brokers)[int(match[2])] = identity["directory_id"]
         result: dict[str, Any] = {
             "data_dir": str(root),
             "cpus": os.cpu_count() or 1,
             "workers_are_niced": os.nice(0) > 0,
             "cluster_ids": frozenset(cluster_ids - {""}),
-            "brokers": frozenset(brokers),
+            "brokers": brokers,
             "coordinators": coordinators,
         }
         try:
@@ -295,6 +294,26 @@ def find_metadata(reports: list[NodeReport], python_path: str) -> list[tuple[Met
         path = f"{found[replica].data_dir}/coordinator-{replica.voter.coordinator_id}"
         log.warning("Ignored %s on node %s, which has left the quorum. You can delete it.", path, found[replica])
     return [(replica, found[replica]) for replica in current]
+
+
+def delete_broker_identity(node: NodeReport, broker_id: int) -> None:
+    """Deletes the identity of a broker that has never registered, so that the node does not get that broker back.
+
+    Raises:
+        StorageError: The file was not deleted.
+    """
+
+    def delete(path: str) -> None:
+        import os
+
+        if os.path.exists(path):
+            os.remove(path)
+
+    path = f"{node.data_dir}/{broker_id}/identity.json"
+    try:
+        ray.get(run_on_node(node.node_id, "", delete, path), timeout=PROBE_TIMEOUT_S)
+    except ray.exceptions.RayError as error:
+        raise StorageError(f"Failed to delete {path} on node {node}. Delete it yourself. {error}") from error
 
 
 # Waiting for processes

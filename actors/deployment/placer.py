@@ -99,26 +99,32 @@ class RayPlacer:
 
     def ensure_brokers(self, minimum: int | None) -> None:
         """Starts brokers until there are `minimum`. See `Planner.ensure_brokers`."""
-        self._request(lambda planner: planner.ensure_brokers(minimum))
+        self._request(lambda planner, _: planner.ensure_brokers(minimum))
 
     def add_broker(self, node: str | None) -> int:
         """Starts another broker and returns its id. See `Planner.add_broker`."""
-        return self._request(lambda planner: planner.add_broker(node))
+        return self._request(lambda planner, _: planner.add_broker(node))
 
     def remove_broker(self, request: RemoveBroker) -> None:
         """Starts or cancels the removal of a broker. One that has failed to register is stopped immediately."""
+        broker_id = request.broker_id
 
-        def remove(planner: Planner) -> None:
-            if not request.cancel and planner.discard_broker(request.broker_id):
-                self._actors.stop_broker(self._options.name, request.broker_id)
-            else:
+        def remove(planner: Planner, cluster: ClusterView) -> None:
+            if request.cancel or (node := planner.discard_broker(broker_id)) is None:
                 self._submit(request)
+                if request.cancel and broker_id in self._stopped_brokers:
+                    # The next round probes the node again, because its report may be older than the directory.
+                    self._reports.pop(cluster.brokers[broker_id].node_id, None)
+            else:
+                self._actors.stop_broker(self._options.name, broker_id)
+                if report := self._reports.pop(node.node_id, None):
+                    probes.delete_broker_identity(report, broker_id)
 
         self._request(remove, needs_all_nodes=False)
         with self._round_lock:
             self._run_round()  # The caller expects `report` to include the removal.
 
-    def _request(self, action: Callable[[Planner], T], needs_all_nodes: bool = True) -> T:
+    def _request(self, action: Callable[[Planner, ClusterView], T], needs_all_nodes: bool = True) -> T:
         with self._round_lock:
             view = self._coordinator.call_on_loop(self._view)
             if view is None or view.cluster is None or self._stopping.is_set():
@@ -126,7 +132,7 @@ class RayPlacer:
             nodes = self._update_planner(view, view.cluster, PROBE_WAIT_S if needs_all_nodes else 0)
             if needs_all_nodes and not (self._knows_all_nodes and self._probes.keys() <= self._reports.keys()):
                 raise NotController("The coordinator is still inspecting the nodes.")
-            result = action(self._planner)
+            result = action(self._planner, view.cluster)
             self._execute(view, view.cluster, nodes)
             return result
 
@@ -180,6 +186,7 @@ class RayPlacer:
 
     def _execute(self, view: _CoordinatorView, cluster: ClusterView, nodes: list[NodeReport]) -> None:
         name, plan = self._options.name, self._planner.plan(only_drains=not self._knows_all_nodes)
+        reports = {node.node_id: node for node in nodes}
         for request in plan.drains:
             reason = request.drain.reason
             if reason is not None and request.drain.broker_id not in cluster.drains:
@@ -188,9 +195,9 @@ class RayPlacer:
                 )
             self._submit(request)
         for coordinator_id, node in sorted(plan.start_coordinators.items()):
-            self._start_coordinator(view, coordinator_id, self._reports[node.node_id])
+            self._start_coordinator(view, coordinator_id, reports[node.node_id])
         for broker_id, node in sorted(plan.start_brokers.items()):
-            self._start_broker(view, broker_id, self._reports[node.node_id])
+            self._start_broker(view, broker_id, reports[node.node_id])
         if plan.retire:
             log.info("Retiring the coordinators %s", ", ".join(str(voter.coordinator_id) for voter in plan.retire))
             self._submit(RetireCoordinators(plan.retire))

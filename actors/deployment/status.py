@@ -112,8 +112,8 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
             record = (coordinators if name.role == "coordinator" else brokers).get(name.member_id)
             state, problem = ("starting", "") if actor in pending else ("gone", "the process is not responding")
             report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")
-        standing = drains.get(name.member_id, "") if name.role == "broker" else report.quorum_role
-        processes[actor] = _describe_process(name, report, is_standby, standing)
+        drain = drains.get(name.member_id, "") if name.role == "broker" else ""
+        processes[actor] = _describe_process(name, report, is_standby, drain)
 
     def order(actor: str) -> tuple[int, int, int, int]:
         process = processes[actor]
@@ -122,7 +122,7 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
     return {actor: processes[actor] for actor in sorted(processes, key=order)}
 
 
-def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, standing: str) -> ProcessStatus:
+def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, drain: str) -> ProcessStatus:
     is_coordinator = name.role == "coordinator"
     is_idle_standby = is_standby and report.state == "waiting"  # Waiting for a slot is its normal state.
     return ProcessStatus(
@@ -138,7 +138,8 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, 
         log_file=report.log_file,
         started_ms=report.started_ms,
         coordinator_id=name.member_id if is_coordinator else -1,
-        standing=standing,
+        standing=report.quorum_role,
+        drain=drain,
     )
 
 

@@ -11,6 +11,7 @@ such types. The `timestamp` column of a record is rounded down to milliseconds, 
 
 from __future__ import annotations
 
+import logging
 import math
 import pickle
 import uuid
@@ -53,6 +54,8 @@ from rayqueue.protocol.column_types import (
     with_fields,
 )
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, data_fields, declared_type, leaf_types, nulls
+
+log = logging.getLogger("rayqueue.client")
 
 # The exceptions with which Arrow and the converters of this module reject a value.
 CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, OverflowError)
@@ -702,6 +705,7 @@ class TableConverter:
         self._types = {field.name: declared_type(field) for field in schema}
         self._topic = topic
         self._typed = typed
+        self._reported_columns: set[str] = set()
         self._key_serializer = None if typed else key_serializer
         self._value_serializer = None if typed else value_serializer
 
@@ -906,6 +910,7 @@ class TableConverter:
         for name, column in zip(table.schema.names, table.columns, strict=True):
             is_label = self._is_position(name, column.type) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:
+                self._report_ignored_column(name, table.schema.names)
                 continue
             if name in columns:
                 raise SchemaMismatch(f"The table has two columns named {name!r}. Rename one of them.")
@@ -937,6 +942,19 @@ class TableConverter:
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
         has_expected_type = is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
         return bool(pa.types.is_null(kind) or has_expected_type(kind))
+
+    def _report_ignored_column(self, name: str, names: list[str]) -> None:
+        """Warns once about a column that may be the user's own, because the table lacks a complete position."""
+        metadata = self._metadata_columns
+        has_position = metadata.partition in names and metadata.offset in names
+        if name in metadata.computed and not has_position and name not in self._reported_columns:
+            self._reported_columns.add(name)
+            log.warning(
+                "Ignored the column %r, which topic %r does not have and which has the name of a metadata column. To "
+                "store it, include it in the topic's schema.",
+                name,
+                self._topic,
+            )
 
     def _move_key_column(self, columns: dict[str, pa.ChunkedArray], key_column: str) -> None:
         if key_column not in columns:

@@ -61,7 +61,7 @@ DEFAULT_TABLE_SCHEMA = pa.schema(
 )
 
 # The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
-CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError)
+CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError, TypeError)
 
 _MIN_CACHED_ROWS = 1024
 _MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
@@ -270,7 +270,7 @@ def pandas_field(name: str, dtype: Any) -> pa.Field:
             kind = pa.array(dtype.construct_array_type()([np.zeros(s, dtype.element_dtype) for s in shapes])).type
         else:
             kind = pa.array(pd.array([], dtype)).type
-    except (*CONVERSION_ERRORS, TypeError) as error:
+    except CONVERSION_ERRORS as error:
         raise SchemaMismatch(
             f"Column {name!r} has the pandas dtype {dtype}, which has no Arrow type. {advice}"
         ) from error

@@ -111,7 +111,10 @@ def join_tensors(items: pa.Array, shapes: Int64Array, column: ColumnType) -> pa.
     if tensor.value_shape is not None:
         if (differs := shapes != tensor.value_shape).any():
             wrong = shapes[differs.any(axis=1)][0]
-            raise ValueError(f"expected the shape {tensor.value_shape}, not {tuple(wrong.tolist())}")
+            raise ValueError(
+                f"expected the shape {tensor.value_shape}, not {tuple(wrong.tolist())}; varying shapes need a column "
+                "of the type ray.data.extensions.ArrowVariableShapedTensorType"
+            )
         items, shapes = _transpose(items, shapes, tuple(map(tensor.axes.index, range(tensor.ndim))))
         return _uniform_lists(items, len(shapes), math.prod(tensor.value_shape), storage)
     data_field, shape_field = storage

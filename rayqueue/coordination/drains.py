@@ -97,11 +97,20 @@ def remove_broker(state: ClusterState, request: RemoveBroker) -> ControllerResul
     if not is_removed:
         _check_removal(state, broker_id)
         records.append(BrokerDrainRecord(broker_id, DrainReason.REMOVAL))
-        if len(in_service - {broker_id}) < state.size:  # Otherwise the broker has already been replaced.
+        if _counts_towards_size(state, broker_id):
             records.append(ClusterSizeRecord(state.size - 1))
     if request.throttle != state.reassignment_throttle:
         records.append(ReassignmentThrottleRecord(request.throttle))
     return ControllerResult(records, Empty())
+
+
+def _counts_towards_size(state: ClusterState, broker_id: int) -> bool:
+    """Returns false for a surplus broker, and for a drained broker that may have been replaced already."""
+    in_service = state.brokers_in_service()
+    if broker_id in in_service:
+        return len(in_service) <= state.size
+    awaited = sum(drain.reason is not DrainReason.REMOVAL for drain in state.drains.values())
+    return len(in_service) + awaited <= state.size
 
 
 def _check_removal(state: ClusterState, broker_id: int) -> None:
@@ -114,7 +123,7 @@ def _check_removal(state: ClusterState, broker_id: int) -> None:
         )
     for _, partition in state.partitions():
         replicas = partition.target or partition.replicas
-        if broker_id not in replicas:
+        if broker_id not in partition.replicas:
             continue
         problem = f"Cannot remove broker {broker_id}, because partition {partitions.partition_name(state, partition)}"
         # The replicas of other drained brokers need a place too.

@@ -69,7 +69,7 @@ class Node:
         has_gpu: Whether it has a GPU or another accelerator.
         is_draining: Whether Ray is about to remove it.
         is_usable: Whether it can start actors. It has been probed, it has this release, and it is not draining.
-        brokers: The ids of the brokers whose directories are on its disk.
+        brokers: The directory ids of the brokers on its disk, by broker id.
         coordinators: The directory ids of the coordinators on its disk, by coordinator id.
     """
 
@@ -80,7 +80,7 @@ class Node:
     has_gpu: bool = False
     is_draining: bool = False
     is_usable: bool = False
-    brokers: frozenset[int] = frozenset()
+    brokers: Mapping[int, str] = field(default_factory=dict)
     coordinators: Mapping[int, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
@@ -287,12 +287,19 @@ class Planner:
         usable = [node for node in self._nodes.values() if node.is_usable]
         eligible = {node.node_id for node in self._eligible()}
         finished = view.removed - view.with_replicas - view.running
-        for number in sorted({number for node in usable for number in node.brokers} - self.brokers.keys()):
+        for number in sorted(
+            {number for node in usable for number in self._brokers_on_disk(node)} - self.brokers.keys()
+        ):
             # Several nodes have the directory if they share a file system.
-            choices = [node for node in usable if number in node.brokers]
+            choices = [node for node in usable if number in self._brokers_on_disk(node)]
             choices = [node for node in choices if node.node_id in eligible] or choices
             self.brokers[number] = least_loaded(choices, self.brokers.values())
         self.brokers = {number: node for number, node in self.brokers.items() if number not in finished}
+
+    def _brokers_on_disk(self, node: Node) -> set[int]:
+        """Ignores the directory of a broker that never registered, if another broker has registered with its id."""
+        registered = self._view.brokers
+        return {n for n, found in node.brokers.items() if n not in registered or registered[n].directory_id == found}
 
     # Requests
 
@@ -309,7 +316,12 @@ class Planner:
         if minimum is None:
             is_new = not view.brokers and not self.brokers
             minimum = max(1, sum(node.is_usable for node in self._eligible())) if is_new else 1
-        while len((view.brokers.keys() | self.brokers.keys()) - view.drains.keys()) < minimum or not self.brokers:
+
+        def counted() -> set[int]:
+            startable = {number for number, node in self.brokers.items() if not node.is_draining}
+            return (view.brokers.keys() - view.drains.keys()) | (startable - view.removed)
+
+        while len(counted()) < minimum or not self.brokers:
             self.add_broker()
 
     def add_broker(self, node: str | None = None) -> int:
@@ -333,12 +345,12 @@ class Planner:
             raise ConfigError(f"Cannot add a broker: no usable node {description}. The usable nodes are {others}.")
         return self._add_broker(choices)
 
-    def discard_broker(self, broker_id: int) -> bool:
-        """Forgets a new broker that has failed to register. Returns whether there was one with this id."""
-        if broker_id in self._view.brokers or self.brokers.pop(broker_id, None) is None:
-            return False
+    def discard_broker(self, broker_id: int) -> Node | None:
+        """Forgets a new broker that has failed to register, and returns its node. Returns `None` for any other id."""
+        if broker_id in self._view.brokers:
+            return None
         self._added_ms.pop(broker_id, None)
-        return True
+        return self.brokers.pop(broker_id, None)
 
     def _add_broker(self, choices: list[Node]) -> int:
         on_disk = {number for node in self._nodes.values() for number in node.brokers}
@@ -410,10 +422,11 @@ class Planner:
         # The operator has freed this node. After a reboot, only the directory of the removed broker shows that.
         if any(view.brokers[number].node_id == node.node_id for number in view.removed):
             return False
-        if node.brokers and node.brokers <= view.removed:
+        on_disk = self._brokers_on_disk(node)
+        if on_disk and on_disk <= view.removed:
             return False
         # A node that restarts before Ray notices its death has a new id, while its brokers are assigned to the old one.
-        return node.brokers - view.removed <= view.running
+        return on_disk - view.removed <= view.running
 
     # Coordinators
 

@@ -33,6 +33,7 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 from pyarrow.dataset import HivePartitioning, get_partition_keys
@@ -426,6 +427,7 @@ def from_parquet(
     with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
         files = list(pool.map(partial(_inspect_file, filesystem, producer_topic), paths))
     _check_schemas(files, producer_topic, key_column)
+    _warn_about_directory_columns(files, base, topic)
     sequences = _order_files(files, target)
     _check_partition_count(files, producer_topic)
     # Sequence numbers identify rows only while the routing is unchanged, so the routing is part of the producer id.
@@ -461,6 +463,7 @@ class _InputFile:
         identity: A text that is the same whenever the same rows are loaded. The producer id is derived from it.
         schema: The schema of the rows, including `path_columns`.
         path_columns: The columns whose values come from directory names.
+        int96_columns: The columns with the legacy timestamps of Spark and Hive, each with the time zone to assume.
         table_rows: The number of rows to read at a time.
         archive: The metadata from `to_parquet`, or None if the file is not part of an archive.
         has_keys: Whether the file has a column `key` that may contain a value.
@@ -470,6 +473,7 @@ class _InputFile:
     identity: str
     schema: pa.Schema
     path_columns: dict[str, pa.Scalar]
+    int96_columns: dict[str, str | None]
     table_rows: int
     archive: dict[str, Any] | None
     has_keys: bool
@@ -515,6 +519,8 @@ def _list_files(filesystem: fs.FileSystem, base: str, ignore: Sequence[str]) -> 
 
 def _is_hidden(name: str) -> bool:
     """Applies the convention of Hadoop and Spark, except to partition directories and to the files of an archive."""
+    if name.endswith("_$folder$"):  # Hadoop's marker for a directory in an object store.
+        return True
     return name.startswith((".", "_")) and "=" not in name and not _ARCHIVE_FILE_NAME.fullmatch(name)
 
 
@@ -529,7 +535,7 @@ def _has_parquet_rows(filesystem: fs.FileSystem, info: fs.FileInfo) -> bool:
 def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.FileInfo) -> _InputFile:
     with filesystem.open_input_file(info.path) as file:
         try:
-            parquet = pq.ParquetFile(file)
+            parquet = pq.ParquetFile(file, coerce_int96_timestamp_unit="us")
         except pa.ArrowInvalid as error:
             raise ArchiveMismatch(
                 f"{info.path} is not a Parquet file ({error}). Remove it, or pass ignore=[{info.base_name!r}]."
@@ -551,7 +557,16 @@ def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.File
     path_columns = _parse_path_columns(info.path, [field for field in topic.schema if field.name not in schema.names])
     for name, value in path_columns.items():
         schema = schema.append(pa.field(name, value.type))
-    return _InputFile(info.path, identity, schema, path_columns, table_rows, archive, _has_keys(footer))
+    # INT96 values are in UTC, although the type does not state that.
+    zoned = {field.name for field in topic.schema if pa.types.is_timestamp(field.type) and field.type.tz}
+    int96_columns = {
+        column.path: "UTC" if column.path in zoned else None
+        for column in map(footer.schema.column, range(footer.num_columns))
+        if column.physical_type == "INT96" and column.path in schema.names
+    }
+    for name, zone in int96_columns.items():
+        schema = schema.set(schema.get_field_index(name), schema.field(name).with_type(pa.timestamp("us", zone)))
+    return _InputFile(info.path, identity, schema, path_columns, int96_columns, table_rows, archive, _has_keys(footer))
 
 
 def _has_keys(footer: pq.FileMetaData) -> bool:
@@ -562,7 +577,7 @@ def _has_keys(footer: pq.FileMetaData) -> bool:
 
 def _parse_path_columns(path: str, fields: Sequence[pa.Field]) -> dict[str, pa.Scalar]:
     """Returns the values of those fields that occur in the path as Hive-style directories, such as `day=2026-01-31`."""
-    names = {part.partition("=")[0] for part in path.split("/")[:-1] if "=" in part}
+    names = _directory_columns(path)
     schema = pa.schema([field for field in fields if field.name in names])
     if not schema.names:
         return {}
@@ -571,6 +586,28 @@ def _parse_path_columns(path: str, fields: Sequence[pa.Field]) -> dict[str, pa.S
         return {name: pa.scalar(value, schema.field(name).type) for name, value in values.items()}
     except pa.ArrowException as error:
         raise SchemaMismatch(f"A directory name in {path} is not a valid value for its column: {error}") from error
+
+
+def _directory_columns(path: str) -> set[str]:
+    return {part.partition("=")[0] for part in path.split("/")[:-1] if "=" in part}
+
+
+def _warn_about_directory_columns(files: Sequence[_InputFile], base: str, topic: str) -> None:
+    """Warns about Hive-style directories below `base` whose values are not loaded."""
+    ignored = {
+        name
+        for file in files
+        for name in _directory_columns(file.path.removeprefix(base))
+        if name not in file.schema.names
+    }
+    if ignored:
+        log.warning(
+            "Ignored the partition columns %s in the directory names below %s, because topic %s does not have them. To "
+            "store them, include them in the topic's schema.",
+            sorted(ignored),
+            base,
+            topic,
+        )
 
 
 def _check_schemas(files: Sequence[_InputFile], topic: ProducerTopic, key_column: str | None) -> None:
@@ -628,11 +665,25 @@ def _check_partition_count(files: Sequence[_InputFile], topic: ProducerTopic) ->
 
 def _read_file(filesystem: fs.FileSystem, file: _InputFile) -> Iterator[pa.Table]:
     with filesystem.open_input_file(file.path) as stream:
-        for batch in pq.ParquetFile(stream).iter_batches(file.table_rows):
+        if file.int96_columns:
+            nanoseconds = pq.ParquetFile(stream).iter_batches(file.table_rows, columns=list(file.int96_columns))
+        for batch in pq.ParquetFile(stream, coerce_int96_timestamp_unit="us").iter_batches(file.table_rows):
             table = pa.Table.from_batches([batch])
+            if file.int96_columns:
+                table = _with_int96_columns(table, next(nanoseconds), file.int96_columns)
             for name, value in file.path_columns.items():
                 table = table.append_column(name, pa.repeat(value, table.num_rows))
             yield table
+
+
+def _with_int96_columns(table: pa.Table, nanoseconds: pa.RecordBatch, zones: Mapping[str, str | None]) -> pa.Table:
+    """Uses nanoseconds where they can represent the values. Arrow would silently wrap a date such as 9999-12-31."""
+    for name, zone in zones.items():
+        largest_us = pc.max(pc.abs(table[name].cast(pa.int64()))).as_py() or 0
+        column = nanoseconds[name] if largest_us < 2**63 // 1000 else table[name]
+        column = column.cast(pa.timestamp(column.type.unit, zone))
+        table = table.set_column(table.schema.get_field_index(name), name, column)
+    return table
 
 
 # Shared functions

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from datetime import date
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -390,14 +390,16 @@ def test_missing_archive_file_is_logged(env: Env, tmp_path: Path, caplog: pytest
     assert logged_warnings(caplog)
 
 
-def test_hive_partition_columns(env: Env, tmp_path: Path) -> None:
+def test_hive_partition_columns(env: Env, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     schema = pa.schema([("n", pa.int64()), ("day", pa.date32()), ("shop", pa.string())])
     topic, rows = env.topic(schema=schema), pa.table({"n": [1, 2]})
     for day, shop in (("2026-01-31", "a%20b"), ("2026-02-01", "__HIVE_DEFAULT_PARTITION__")):
         directory = tmp_path / f"day={day}" / f"shop={shop}" / "year=2026"
         directory.mkdir(parents=True)
         pq.write_table(rows, directory / "part-0.parquet")
+    (tmp_path / "day=2026-01-31_$folder$").touch()
     assert load(env, tmp_path, topic).records == 4
+    assert [record.args[0] for record in caplog.records if record.levelname == "WARNING"] == [["year"]]
     found = records(env, topic).select(schema.names).to_pylist()
     days = (date(2026, 1, 31), "a b"), (date(2026, 2, 1), None)
     assert found == [{"n": n, "day": day, "shop": shop} for day, shop in days for n in (1, 2)]
@@ -406,6 +408,39 @@ def test_hive_partition_columns(env: Env, tmp_path: Path) -> None:
     pq.write_table(rows, wrong / "part-0.parquet")
     with pytest.raises(SchemaMismatch):
         load(env, wrong, topic)
+
+
+@pytest.mark.parametrize(
+    ("value", "column_type", "fits"),
+    [
+        (pa.scalar(datetime(9999, 12, 31), pa.timestamp("us")), pa.timestamp("us", "UTC"), True),
+        (pa.scalar(datetime(9999, 12, 31), pa.timestamp("us")), pa.timestamp("ns"), False),
+        (pa.scalar(1_001, pa.timestamp("ns")), pa.timestamp("ns"), True),
+        (pa.scalar(1_001, pa.timestamp("ns")), pa.timestamp("us"), False),
+    ],
+)
+def test_int96_timestamps_are_kept_or_rejected(
+    env: Env, tmp_path: Path, value: pa.Scalar, column_type: pa.DataType, fits: bool
+) -> None:
+    topic, table = (
+        env.topic(schema=pa.schema({"at": column_type})),
+        pa.table({"at": pa.array([value, None], value.type)}),
+    )
+    pq.write_table(table, tmp_path / "part-0", use_deprecated_int96_timestamps=True, store_schema=False)
+    if fits:
+        load(env, tmp_path, topic)
+        assert records(env, topic)["at"] == table["at"].cast(column_type)
+    else:
+        with pytest.raises(SchemaMismatch):
+            load(env, tmp_path, topic)
+
+
+def test_ignored_column_with_a_metadata_name_is_logged(
+    env: Env, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    pq.write_table(pa.table({"n": [1], "offset": [77]}), tmp_path / "part-0")
+    load(env, tmp_path, env.topic(schema=pa.schema({"n": pa.int64()})))
+    assert {record.args[0] for record in caplog.records if record.levelname == "WARNING"} == {"offset"}
 
 
 def test_changed_partitioner_reloads_a_file_completely(env: Env, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
-from tests.acceptance.ray_processes import PATIENT, process_title, wait_until_healthy
+from tests.acceptance.ray_processes import PATIENT, process_title, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("ray_connection")]
@@ -50,9 +50,23 @@ def test_cluster_moves_completely_to_a_new_broker(tmp_path):
         with idle:
             assert sum(partition.end_offset for partition in idle.describe_topic(topic).partitions) == 200
         cli("broker", "remove", 7, status=FAILURE)
+        cluster.cancel_broker_removal(0)
+        wait_for_status(cluster, lambda status: [one.state for one in status.brokers] == ["running"] * 2, "broker 0")
+        cluster.remove_broker(0)
 
     with rayqueue.start(data_dir=tmp_path, config=SMALL) as cluster:
         assert [broker.broker_id for broker in cluster.status().brokers] == [1]
+
+
+def test_broker_that_fails_to_start_can_be_given_up(tmp_path):
+    with rayqueue.start(data_dir=tmp_path, config=SMALL) as cluster:
+        (tmp_path / "1").mkdir()
+        (tmp_path / "1" / "ports").touch()  # The broker cannot store its port.
+        with pytest.raises(errors.StorageError):
+            cluster.add_broker()
+        cluster.remove_broker(1)
+        assert [broker.broker_id for broker in wait_until_healthy(cluster).brokers] == [0]
+        assert not (tmp_path / "1" / "identity.json").exists()
 
 
 def test_quorum_is_recovered_from_the_surviving_coordinator(tmp_path):

@@ -207,6 +207,25 @@ def test_removal_of_a_replaced_broker_keeps_the_size() -> None:
     assert cluster.state.size == 3
 
 
+def test_removal_of_a_replaced_broker_does_not_cancel_the_replacement_of_another() -> None:
+    cluster = Cluster(1)
+    lose(cluster, 1)
+    cluster.broker(3, pool=1)
+    lose(cluster, 2)
+    cluster.call(RemoveBroker(1))
+    assert cluster.state.size == 3
+    cluster.call(RemoveBroker(2))
+    assert cluster.state.size == 2
+
+
+def test_broker_whose_offline_partition_was_moving_cannot_be_removed() -> None:
+    cluster = Cluster(1, brokers=2)
+    drain(cluster, 0)
+    power_off(cluster, 0)
+    with pytest.raises(NotEnoughReplicas):
+        cluster.call(RemoveBroker(0))
+
+
 def test_cancelled_removal_restores_the_size() -> None:
     cluster = Cluster(1, brokers=2)
     for request in (RemoveBroker(1), RemoveBroker(1, cancel=True), RemoveBroker(1, cancel=True)):

@@ -44,7 +44,7 @@ class Machine:
     template: Node
     node: Node | None = None
     is_broken: bool = False
-    broker_directories: set[int] = field(default_factory=set)
+    broker_directories: dict[int, str] = field(default_factory=dict)
     coordinator_directories: dict[int, str] = field(default_factory=dict)
     brokers: set[int] = field(default_factory=set)
     coordinators: set[Voter] = field(default_factory=set)
@@ -132,7 +132,7 @@ class World:
 
     def _nodes(self) -> list[Node]:
         return [
-            replace(m.node, brokers=frozenset(m.broker_directories), coordinators=dict(m.coordinator_directories))
+            replace(m.node, brokers=dict(m.broker_directories), coordinators=dict(m.coordinator_directories))
             for m in self.machines.values()
             if m.node
         ]
@@ -193,11 +193,9 @@ class World:
 
     def _start_broker(self, number: int, node: Node) -> None:
         machine, incarnation = self.machines[node.address], f"b{next(self._ids)}"
-        machine.broker_directories.add(number)
+        directory_id = machine.broker_directories.setdefault(number, f"d{next(self._ids)}")
         machine.brokers.add(number)
-        self.harness.call(
-            RegisterBroker(number, f"{node.address}{number}", incarnation, "h", 1, node.node_id, 1, node.zone)
-        )
+        self.harness.call(RegisterBroker(number, directory_id, incarnation, "h", 1, node.node_id, 1, node.zone))
         self.harness.step(SessionOpened(incarnation))
         self.harness.restart_actor(number)
 
@@ -405,6 +403,27 @@ def test_replacement_that_fails_to_start_neither_blocks_healing_nor_spreads() ->
     assert (world.voters, set(world.replicas())) == ("acd", set("acd"))
     assert [node.address for node in world.plan.start_brokers.values()] == ["e"]
     assert world.updated().discard_broker(4) and not world.planner.discard_broker(0)
+
+
+def test_start_with_a_fixed_number_counts_a_lost_broker_that_is_back() -> None:
+    world = World("abc").start(brokers=3)
+    world.power_off("c")
+    world.run(2 * TIMEOUT_S)
+    world.boot("c")
+    world.updated().ensure_brokers(3)
+    world.run()
+    assert world.brokers == "abc"
+
+
+def test_directory_of_a_broker_that_never_registered_does_not_take_over_the_id() -> None:
+    world = World("abcd").start()
+    world.add("e")
+    world.machines["e"].broker_directories[3] = "never registered"
+    world.power_off("d")
+    world.run()
+    world.boot("d")
+    world.run()
+    assert world.brokers == "abcd"
 
 
 def test_node_that_restarts_before_ray_notices_gets_no_second_broker() -> None:
