@@ -143,16 +143,13 @@ class Cluster:
             BrokerNotAvailable: The cluster has no active coordinator.
             RequestTimeout: The removal did not complete in time.
         """
-
         deadline = _deadline(timeout_s)
         request = RemoveBroker(_check_broker_id(broker_id), _parse_throttle(throttle) or 0)
         with ray_session.attached():
-            processes = lifecycle.actor_pids(self.name)
             lifecycle.request_removal(self.name, request, _time_left(deadline))
             description = f"Moving partitions off broker {broker_id}"
             is_removed = partial(_is_removed, broker_id)
             self._wait_for_moves(description, lambda p: broker_id in p.replicas, deadline, is_removed)
-            lifecycle.wait_for_killed_actors(self.name, processes)
 
     def cancel_broker_removal(self, broker_id: int) -> None:
         """Returns a broker that is being removed to service. The moves that have started still complete.

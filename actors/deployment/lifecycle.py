@@ -383,27 +383,6 @@ def request_removal(name: str, request: RemoveBroker, timeout_s: float = START_T
     _call_active(name, "remove_broker", request, timeout_s=timeout_s)
 
 
-@on_cluster
-def actor_pids(name: str) -> set[tuple[str, int]]:
-    """Returns the node id and the pid of each of a cluster's actors."""
-    return ray_actors.actor_pids(name)
-
-
-@on_cluster
-def wait_for_killed_actors(name: str, before: set[tuple[str, int]]) -> None:
-    """Waits for the exit of those processes in `before`, an earlier result of `actor_pids`, that are no longer actors.
-
-    Raises:
-        StorageError: A process did not exit.
-    """
-    _wait_for_exits(name, before - ray_actors.actor_pids(name))
-
-
-def _wait_for_exits(name: str, processes: set[tuple[str, int]]) -> None:
-    if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
-        raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
-
-
 # Shutting down
 
 
@@ -433,7 +412,8 @@ def shut_down_cluster(name: str) -> bool:
             ray_actors.kill(handle)
     for handle in coordinators.values():
         ray_actors.kill(handle)
-    _wait_for_exits(name, processes)
+    if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
+        raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
     return True
 
 

@@ -33,8 +33,6 @@ T = TypeVar("T")
 INTERVAL_S = 1.0
 # An unusable node is probed again after this time, because rayqueue may have been installed in the meantime.
 REPROBE_INTERVAL_S = 60.0
-# The time for which a round waits for the probes that it depends on.
-PROBE_WAIT_S = 5.0
 
 
 class Actors(Protocol):
@@ -81,7 +79,9 @@ class RayPlacer:
         # These dictionaries are keyed by node id. The reports include those of unusable nodes.
         self._reports = {node.node_id: node for node in nodes}
         self._probes: dict[str, Any] = {}
-        self._knows_all_nodes = False
+        # Until the nodes that exist at the start of an epoch are probed, a missing directory may only be unseen.
+        self._unseen_nodes: set[str] = set()
+        self._unseen_until_s = 0.0
         self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
         self._round_lock = threading.Lock()
         self._stopping = threading.Event()
@@ -99,11 +99,11 @@ class RayPlacer:
 
     def ensure_brokers(self, minimum: int | None) -> None:
         """Starts brokers until there are `minimum`. See `Planner.ensure_brokers`."""
-        self._request(lambda planner, _: planner.ensure_brokers(minimum))
+        self._request(lambda planner, _: planner.ensure_brokers(minimum), self._eligible)
 
     def add_broker(self, node: str | None) -> int:
         """Starts another broker and returns its id. See `Planner.add_broker`."""
-        return self._request(lambda planner, _: planner.add_broker(node))
+        return self._request(lambda planner, _: planner.add_broker(node), self._eligible if node is None else list)
 
     def remove_broker(self, request: RemoveBroker) -> None:
         """Starts or cancels the removal of a broker. One that has failed to register is stopped immediately."""
@@ -120,21 +120,32 @@ class RayPlacer:
                 if report := self._reports.pop(node.node_id, None):
                     probes.delete_broker_identity(report, broker_id)
 
-        self._request(remove, needs_all_nodes=False)
+        self._request(remove)
         with self._round_lock:
             self._run_round()  # The caller expects `report` to include the removal.
 
-    def _request(self, action: Callable[[Planner, ClusterView], T], needs_all_nodes: bool = True) -> T:
+    def _request(
+        self,
+        action: Callable[[Planner, ClusterView], T],
+        candidates: Callable[[list[NodeReport]], list[NodeReport]] | None = None,
+    ) -> T:
+        """Runs an action. If it starts a broker, `candidates` selects the nodes that must have been probed."""
         with self._round_lock:
             view = self._coordinator.call_on_loop(self._view)
             if view is None or view.cluster is None or self._stopping.is_set():
                 raise NotController(f"Coordinator {self._options.coordinator_id} is not active.")
-            nodes = self._update_planner(view, view.cluster, PROBE_WAIT_S if needs_all_nodes else 0)
-            if needs_all_nodes and not (self._knows_all_nodes and self._probes.keys() <= self._reports.keys()):
+            nodes = self._update_planner(view, view.cluster, INTERVAL_S if candidates else 0)
+            if candidates and (
+                self._unseen_nodes
+                or any(not (one.is_usable or one.error or one.is_draining) for one in candidates(nodes))
+            ):
                 raise NotController("The coordinator is still inspecting the nodes.")
             result = action(self._planner, view.cluster)
             self._execute(view, view.cluster, nodes)
             return result
+
+    def _eligible(self, nodes: list[NodeReport]) -> list[NodeReport]:
+        return eligible_nodes(nodes, self._options.node_selector)
 
     # The rounds
 
@@ -150,7 +161,7 @@ class RayPlacer:
     def _run_round(self) -> None:
         view = self._coordinator.call_on_loop(self._view)
         if view is not None and view.cluster is not None:
-            nodes = self._update_planner(view, view.cluster, 0 if self._knows_all_nodes else INTERVAL_S)
+            nodes = self._update_planner(view, view.cluster, 0 if self.report.is_complete else INTERVAL_S)
             self._execute(view, view.cluster, nodes)
         elif view is not None and view.quorum.leader is None:
             self._restart_voters(view)
@@ -177,15 +188,17 @@ class RayPlacer:
             # broker that is restarting would be started a second time on another node.
             if self._epoch >= 0 or cluster.brokers:
                 self._reports, self._probes = {}, {}
-            self._epoch, self._planner, self._knows_all_nodes = view.quorum.epoch, self._new_planner(), False
+            self._unseen_nodes = {node.node_id for node in probes.list_nodes()}
+            self._unseen_until_s = time.monotonic() + probes.PROBE_TIMEOUT_S
+            self._epoch, self._planner = view.quorum.epoch, self._new_planner()
             self.report, self._stopped_brokers = PlacementReport(), set()
         nodes = self._refresh_nodes(view.cluster_id, wait_s)
-        self._knows_all_nodes = self._knows_all_nodes or not self._probes
+        self._unseen_nodes &= self._probes.keys() if time.monotonic() < self._unseen_until_s else set()
         self._planner.update(cluster, nodes, boot_ms())
         return nodes
 
     def _execute(self, view: _CoordinatorView, cluster: ClusterView, nodes: list[NodeReport]) -> None:
-        name, plan = self._options.name, self._planner.plan(only_drains=not self._knows_all_nodes)
+        name, plan = self._options.name, self._planner.plan(only_drains=bool(self._unseen_nodes))
         reports = {node.node_id: node for node in nodes}
         for request in plan.drains:
             reason = request.drain.reason
@@ -208,7 +221,7 @@ class RayPlacer:
             if broker_id not in self._stopped_brokers or broker_id in cluster.running:
                 self._actors.stop_broker(name, broker_id)
         self._stopped_brokers = set(plan.stop_brokers)
-        if self._knows_all_nodes:
+        if not self._unseen_nodes:
             self._publish(cluster, nodes, plan)
 
     def _submit(self, request: Any) -> None:
@@ -216,7 +229,7 @@ class RayPlacer:
 
     def _publish(self, cluster: ClusterView, nodes: list[NodeReport], plan: Plan) -> None:
         # A node that the cluster has no use for does not need rayqueue, so its error is not a problem.
-        wanted = eligible_nodes(nodes, self._options.node_selector) if plan.lacks_brokers else []
+        wanted = self._eligible(nodes) if plan.lacks_brokers else []
         problems = sorted(str(node.error) for node in nodes if node.error and (node.has_data or node in wanted))
         for problem in set(problems) - set(self.report.problems):
             log.error("%s", problem)
@@ -250,7 +263,7 @@ class RayPlacer:
         if is_due:
             self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
         # Ray counts a node as busy while it runs a probe, so a node that the cluster does not need is probed once.
-        wanted = {node.node_id for node in eligible_nodes(alive, self._options.node_selector)}
+        wanted = {node.node_id for node in self._eligible(alive)}
         data_dir = self._options.requested_data_dir
         for node_id in staying.keys() - self._probes.keys():
             report = self._reports.get(node_id)

@@ -157,7 +157,7 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
     fields = data_fields(table.schema)
-    leading_fields = MetadataColumns.beside(table.column_names[:-1]).fields()[:LEADING_COLUMNS]
+    leading_fields = MetadataColumns.for_columns(table.column_names[:-1]).fields()[:LEADING_COLUMNS]
     records = pa.table(
         [[topic] * count, [partition] * count, offsets, timestamps, *table.columns[:-1]],
         schema=pa.schema([*leading_fields, *fields]),

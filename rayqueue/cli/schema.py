@@ -127,9 +127,9 @@ def _user_columns(schema: pa.Schema) -> pa.Schema | None:
     In a file from another source, a column such as `offset` or `timestamp` is user data, so it is kept.
     """
     names = schema.names
-    if set(names) - set(MetadataColumns.beside(()).computed) == set(DEFAULT_SCHEMA.names):
+    if set(names) - set(MetadataColumns.for_columns(()).computed) == set(DEFAULT_SCHEMA.names):
         return None
-    is_export = tuple(names[:LEADING_COLUMNS]) == MetadataColumns.beside(names[LEADING_COLUMNS:])[:LEADING_COLUMNS]
+    is_export = tuple(names[:LEADING_COLUMNS]) == MetadataColumns.for_columns(names[LEADING_COLUMNS:])[:LEADING_COLUMNS]
     return pa.schema(list(schema)[LEADING_COLUMNS if is_export else 0 :])
 
 

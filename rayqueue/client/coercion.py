@@ -700,7 +700,7 @@ class TableConverter:
     ) -> None:
         self._schema = schema
         self._fields = {field.name: field for field in schema}
-        self._metadata_columns = MetadataColumns.beside(schema.names[:-1])
+        self._metadata_columns = MetadataColumns.for_columns(schema.names[:-1])
         self._timestamp_column = self._metadata_columns.timestamp
         self._types = {field.name: declared_type(field) for field in schema}
         self._topic = topic

@@ -38,7 +38,7 @@ class MetadataColumns(NamedTuple):
     timestamp_type: str
 
     @classmethod
-    def beside(cls, columns: Collection[str]) -> MetadataColumns:
+    def for_columns(cls, columns: Collection[str]) -> MetadataColumns:
         """Returns the names in a topic with the given columns. See `metadata_column`."""
         return cls(*(metadata_column(name, columns) for name in cls._fields))
 
@@ -57,7 +57,7 @@ class MetadataColumns(NamedTuple):
 LEADING_COLUMNS = 4
 _UNTYPED_COLUMNS = ("key", "headers", "value")
 DEFAULT_TABLE_SCHEMA = pa.schema(
-    [*MetadataColumns.beside(()).fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
+    [*MetadataColumns.for_columns(()).fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
 )
 
 # The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
@@ -104,7 +104,7 @@ class TopicLayout:
         self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
         self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
         self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
-        self.metadata_columns = MetadataColumns.beside(self.value_columns)
+        self.metadata_columns = MetadataColumns.for_columns(self.value_columns)
         self.schema_key = info.schema if self.typed else b""
         self._projections: dict[tuple[str, ...] | None, Projection] = {}
         self._allow_pickle = allow_pickle
@@ -140,7 +140,7 @@ def select_fields(table_schema: pa.Schema, columns: Sequence[str] | None, owner:
     """Returns the schema of the given columns, or raises a `SchemaMismatch` that names `owner`."""
     if columns is None:
         return table_schema
-    metadata_fields = MetadataColumns.beside(table_schema.names[LEADING_COLUMNS:]).fields()
+    metadata_fields = MetadataColumns.for_columns(table_schema.names[LEADING_COLUMNS:]).fields()
     fields = {field.name: field for field in (*table_schema, *metadata_fields)}
     if missing := [name for name in columns if name not in fields]:
         similar = difflib.get_close_matches(missing[0], fields, n=1)

@@ -6,7 +6,7 @@ are at batch boundaries, so that no batch is read twice.
 
 When Ray retries a task or reconstructs its output, it keeps the blocks that it already has and takes only the others
 from the new attempt. All attempts must therefore produce the same tables, or rows would be lost. Usually every offset
-has a record, and each attempt checks that by itself. On a compacted topic or with `on_missing="earliest"`, records can
+has a record, and each attempt verifies that directly. On a compacted topic or with `on_missing="earliest"`, records can
 disappear at any time, and replicas can differ. The attempts then compare digests of their tables through an actor.
 """
 

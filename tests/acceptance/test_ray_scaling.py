@@ -9,6 +9,7 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
+from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.ray_processes import PATIENT, process_title, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
@@ -45,7 +46,7 @@ def test_cluster_moves_completely_to_a_new_broker(tmp_path):
 
         removed = [process for process in cluster.status().processes if process.broker_id == 0]
         cluster.remove_broker(0)
-        assert not any(map(process_title, removed))
+        wait_until(lambda: not any(map(process_title, removed)))
         assert [broker.broker_id for broker in wait_until_healthy(cluster).brokers] == [1]
         with idle:
             assert sum(partition.end_offset for partition in idle.describe_topic(topic).partitions) == 200
