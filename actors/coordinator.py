@@ -494,14 +494,15 @@ class Coordinator(Actor[CoordinatorOptions]):
             self.set_running()
 
     def _wait_for_quorum(self, node: CoordinatorNode) -> None:
-        voters = ", ".join(map(str, sorted(voter.coordinator_id for voter in node.raft.log.membership.voters)))
-        if voters:
+        members = node.raft.log.membership.voters
+        voters = ", ".join(map(str, sorted(voter.coordinator_id for voter in members)))
+        if node.raft.me in members:
             reason = (
                 f"No majority of the coordinators {voters} is reachable. Start the nodes that hold their data. If "
                 "those disks are lost permanently, run 'rayqueue quorum recover'."
             )
         else:
-            reason = "This coordinator has not been added to the quorum yet."
+            reason = "This coordinator is not a voter. It is joining or leaving the quorum."
         self.quorum_role = "standby"
         self.set_waiting(BrokerNotAvailable(reason), logging.INFO)
 

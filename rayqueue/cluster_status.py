@@ -265,7 +265,7 @@ class ClusterStatus:
         Args:
             verbose: Whether to include every process and every partition.
         """
-        title = f"{self.name} ({self.cluster_id})" if self.name else self.cluster_id
+        title = f"{self.name} ({self.cluster_id})" if self.name and self.cluster_id else self.name or self.cluster_id
         lines = _wrap(f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}.", "", "  ")
         problem_counts = {
             "offline": self.offline,
@@ -370,8 +370,7 @@ def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[st
         if p.role in ("coordinator", "broker") and p.state == "gone" and p.node_id and p.node_id not in nodes:
             lost.setdefault(p.node_id, []).append(_process_name(p))
     problems = [
-        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node. Otherwise it is "
-        "replaced after broker.replacement.timeout.ms."
+        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node, or replace the node."
         for node_id, names in lost.items()
     ]
     for actor, p in processes.items():

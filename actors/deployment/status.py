@@ -48,11 +48,17 @@ def collect_status(name: str) -> ClusterStatus:
     try:
         cluster = overview(name, OVERVIEW_TIMEOUT_S)
     except BrokerNotAvailable as error:
-        problems.append(f"The coordinator is not responding, so the topics are unknown: {error}")
+        problems.append(
+            f"The coordinator is not responding, so the topics are unknown: {error} If a majority of the coordinators "
+            "is lost permanently, run 'rayqueue quorum recover'."
+        )
     actors = set(ray_actors.actor_names(name))
     if not actors:
         raise ClusterNotRunning(f"Cluster {name!r} has just been shut down.")
-    by_actor = _describe_processes(actors | _expected_actors(cluster) if cluster else actors, cluster)
+    if cluster is not None:
+        # The cluster does not need a coordinator that is retiring, so its state is not a problem.
+        actors = {actor for actor in actors if ActorName.parse(actor).role != "coordinator"} | _expected_actors(cluster)
+    by_actor = _describe_processes(actors, cluster)
     processes = list(by_actor.values())
     problems += process_problems(by_actor, {node.node_id for node in list_nodes()})
     if cluster is None:
@@ -83,7 +89,9 @@ def collect_status(name: str) -> ClusterStatus:
 def _expected_actors(cluster: ClusterOverview) -> set[str]:
     """Returns the names of the actors that should exist according to the metadata."""
     name = cluster.options.name
-    actors = {coordinator_name(name, record.coordinator_id) for record in cluster.coordinators}
+    coordinator_ids = {cluster.options.coordinator_id, *cluster.placement.coordinators}
+    coordinator_ids.update(record.coordinator_id for record in cluster.coordinators)
+    actors = {coordinator_name(name, coordinator_id) for coordinator_id in coordinator_ids}
     for broker in cluster.brokers:
         actors.add(broker_name(name, broker.broker_id))
         actors.update(replica_name(name, broker.broker_id, slot) for slot in range(broker.pool_size))
