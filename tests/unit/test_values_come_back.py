@@ -168,9 +168,9 @@ def check(way: Any, column: pa.Array, kind: pa.DataType) -> None:
 
 
 def json_tells_apart(kind: pa.DataType, wanted: pa.DataType) -> bool:
-    """JSON has no types: a decimal or a NaN is text in it, bytes may be an object, nanoseconds are a bare number."""
+    """JSON has no types: a decimal or a NaN is text in it, bytes may be an object, and a float32 has few digits."""
     given, taken = set(leaf_types(kind)), set(leaf_types(wanted))
-    return not (given | taken) & TEXTS.keys() and pa.duration("ns") not in given
+    return not (given | taken) & TEXTS.keys() and not given & {pa.float16(), pa.float32()}
 
 
 @settings(max_examples=6 * settings().max_examples)

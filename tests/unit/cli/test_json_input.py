@@ -66,9 +66,8 @@ def test_printed_values_are_parsed_back_equal(formatter, name):
         (b'"2013-01-01T05:00:00"', pa.timestamp("s", "Asia/Tokyo"), datetime.datetime(2013, 1, 1, 5, tzinfo=UTC)),
     ],
 )
-@pytest.mark.parametrize("indent", [b"", b" "], ids=["pyarrow", "msgspec"])
-def test_accepted_values(text, data_type, expected, indent):
-    table = parse_rows(indent + b'{"x":%s}\n{}' % text, pa.schema([("x", data_type)]), 1)
+def test_accepted_values(text, data_type, expected):
+    table = parse_rows(b'{"x":%s}\n{}' % text, pa.schema([("x", data_type)]), 1)
     assert table["x"].to_pylist() == [expected, None]
 
 
@@ -88,7 +87,7 @@ def test_accepted_values(text, data_type, expected, indent):
         (b'"2013-01-01T00:00:00.0001Z"', pa.timestamp("ms", "UTC")),
         (b'"2013-01-01T00:00:00.0000001Z"', pa.timestamp("us", "UTC")),
         (b'"9999-01-01T00:00:00Z"', pa.timestamp("ns", "UTC")),
-        (b'"PT0.0000001S"', pa.duration("ns")),
+        (b'"PT0.0000001S"', pa.duration("us")),
     ],
 )
 def test_values_that_would_change_are_rejected_with_their_line_number(text, data_type):
