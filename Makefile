@@ -1,4 +1,4 @@
-# Every target needs only make, Bash and Python 3.10 or later. Dependencies are installed into .venv.
+# Every target needs only make, Bash and Python 3.11 or later. Dependencies are installed into .venv.
 #
 #   make demo            Run a pipeline on real data, with process kills
 #   make ingest-demo     Run a Ray Data pipeline that is killed and resumed
@@ -45,8 +45,8 @@ help:
 	@sed -n 's/^#   //p' Makefile
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null || { \
-	  echo "rayqueue needs Python 3.10 or later, but '$(PYTHON)' is $$($(PYTHON) --version 2>/dev/null || echo missing)." >&2; \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
+	  echo "rayqueue needs Python 3.11 or later, but '$(PYTHON)' is $$($(PYTHON) --version 2>/dev/null || echo missing)." >&2; \
 	  echo "Install a newer Python, or select one with: make PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
 	  echo "This Python cannot create virtual environments. On Debian or Ubuntu, run: sudo apt install python3-venv" >&2; exit 1; }

@@ -540,8 +540,15 @@ class BrokerActor(Actor[BrokerOptions]):
         response = await self.retry(lambda: self.coordinator.call(api, request, REGISTER_TIMEOUT_S))
         self._registration_index = response.index
         self.coordinator.open_session()
-        while not self.registered:
-            await self.metadata.wait_for(self.metadata.index + 1, REGISTER_TIMEOUT_S)
+        while not await self.wait_until_registered(REGISTER_TIMEOUT_S):
+            log.debug("The %s is waiting for the metadata that contains its registration", self._name)
+
+    async def wait_until_registered(self, timeout_s: float) -> bool:
+        """Returns True as soon as `registered` is true, or False after the timeout."""
+        deadline = self.loop.time() + timeout_s
+        while not self.registered and self.loop.time() < deadline:
+            await self.metadata.wait_for(self.metadata.index + 1, deadline - self.loop.time())
+        return self.registered
 
     def _metadata_loaded(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         if index < self._registration_index or self.stopping:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,31 +17,23 @@ from typing import Any
 import msgspec
 
 from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
 from rayqueue.actors.data_files import read_json, write_json
+from rayqueue.actors.kafka.handlers import serve_kafka_clients
 from rayqueue.actors.options import BrokerOptions
 from rayqueue.actors.supervisor import Supervised
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.metadata import ClusterState, Record, describe_cluster
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, GroupCoordinatorNotAvailable, TopicAlreadyExists
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.api import Empty
 from rayqueue.protocol.groups import (
     FIND_GROUP_COORDINATOR,
     FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
-    shard_of,
 )
 
 log = logging.getLogger(__name__)
 
-COORDINATOR_TIMEOUT_S = 10.0
-# The maximum wait for a metadata index that a client or the coordinator has already seen.
-METADATA_WAIT_S = 2.0
-AUTO_CREATE_TIMEOUT_MS = 10_000
-CREATE_GROUPS_TOPIC_TIMEOUT_MS = 5_000
-# The maximum wait for a newer group coordinator than the one that has rejected the client.
-GROUP_COORDINATOR_WAIT_S = 0.2
 CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
 CONTROLLED_SHUTDOWN_RETRY_S = 0.25
 STANDBY_RETRY_S = 1.0
@@ -76,10 +68,11 @@ class Broker(BrokerActor):
         self._start_replica = start_replica
         self._start_groups = start_groups
         self._needs_group_coordinator = False
-        self._producer_ids = range(0)
+        self._cluster = ClusterService(self)
         self.server.register(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
         self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
+        serve_kafka_clients(self, self._cluster, None)
         self.start()
 
     # Starting and stopping
@@ -101,7 +94,7 @@ class Broker(BrokerActor):
         )
         await self.register(rpc.REGISTER_BROKER, request)
         # With a block in reserve, new producers can start while no coordinator is active.
-        await self.retry(self._allocate_producer_ids)
+        await self.retry(self._cluster.allocate_producer_ids)
         log.info("Broker %d is listening on port %d", options.broker_id, self.port)
         self.set_running()
         self.start_supervisor()
@@ -199,94 +192,17 @@ class Broker(BrokerActor):
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         self._check_registered()
-        return await describe_or_create(request, self.options.config, self._describe, self._create_topics)
+        return await describe_or_create(request, self.options.config, self._describe, self._cluster.create_topics)
 
     async def _describe(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)
         address = self.coordinator.active_address or self.options.coordinators[0]
         return describe_cluster(self.metadata.state, request, self.metadata.index, address, self.coordinator.epoch)
 
-    async def _create_topics(self, request: rpc.CreateTopicsRequest) -> rpc.TopicsResponse:
-        timeout_s = request.timeout_ms / 1000 + COORDINATOR_TIMEOUT_S
-        return await self.coordinator.call(rpc.CREATE_TOPICS, request, timeout_s)
-
     async def _handle_init_producer_id(self, _: Empty) -> rpc.InitProducerIdResponse:
         self._check_registered()
-        if not self._producer_ids:
-            await self._allocate_producer_ids()
-        producer_id, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
-        return rpc.InitProducerIdResponse(producer_id, 0)
-
-    async def _allocate_producer_ids(self) -> None:
-        """Fetches a block of unique producer ids. Concurrent calls each fetch a block, which only wastes ids."""
-        request = rpc.AllocateProducerIds(self.options.broker_id)
-        block = await self.coordinator.call(rpc.ALLOCATE_PRODUCER_IDS, request, COORDINATOR_TIMEOUT_S)
-        self._producer_ids = range(block.first, block.first + block.count)
+        return rpc.InitProducerIdResponse(await self._cluster.new_producer_id(), 0)
 
     async def _handle_find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
         self._check_registered()
-        if GROUPS_TOPIC not in self.metadata.state.topics:
-            await self._create_groups_topic()
-        try:
-            address = find_group_coordinator(self.metadata.state, request)
-            if address.leader_epoch > request.failed_epoch:
-                return address
-        except GroupCoordinatorNotAvailable as error:
-            log.debug("Waiting for a group coordinator: %s", error)
-        # A failover is probably in progress. Waiting for it here is faster than the client's backoff.
-        await self.metadata.wait_for(self.metadata.index + 1, GROUP_COORDINATOR_WAIT_S)
-        return find_group_coordinator(self.metadata.state, request)
-
-    async def _create_groups_topic(self) -> None:
-        request = rpc.CreateGroupsTopic(CREATE_GROUPS_TOPIC_TIMEOUT_MS)
-        response = await self.coordinator.call(rpc.CREATE_GROUPS_TOPIC, request, request.timeout_ms / 1000 + 1)
-        for result in response.results:
-            if result.error:
-                raise GroupCoordinatorNotAvailable(f"Failed to create the topic {result.name!r}: {result.message}")
-        await self.metadata.wait_for(response.index, METADATA_WAIT_S)
-
-
-def find_group_coordinator(state: ClusterState, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
-    """Returns the group coordinator of the broker that leads the group's partition of the offsets topic.
-
-    Raises:
-        GroupCoordinatorNotAvailable: No process serves the group at the moment.
-    """
-    topic = state.topics.get(GROUPS_TOPIC)
-    if topic is None:
-        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} is being created. Retry later.")
-    count = len(topic.partitions)
-    number = shard_of(request.group_id, count) if request.shard < 0 else request.shard
-    if number >= count:
-        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} has no partition {number}.")
-    partition = topic.partitions[number]
-    if state.leader_actor(partition) is None:
-        raise GroupCoordinatorNotAvailable(f"{GROUPS_TOPIC}-{number} has no leader. See 'rayqueue status'.")
-    actor = state.group_actors.get(partition.leader)
-    if actor is None:
-        raise GroupCoordinatorNotAvailable(f"The group coordinator of broker {partition.leader} is starting.")
-    return GroupCoordinatorAddress(
-        number, partition.leader, actor.host, actor.port, actor.incarnation, partition.leader_epoch
-    )
-
-
-async def describe_or_create(
-    request: rpc.MetadataRequest,
-    config: BrokerConfig,
-    describe: Callable[[rpc.MetadataRequest], Awaitable[rpc.MetadataResponse]],
-    create: Callable[[rpc.CreateTopicsRequest], Awaitable[rpc.TopicsResponse]],
-) -> rpc.MetadataResponse:
-    """Answers a metadata request. Missing topics are created first if both the client and the cluster allow that."""
-    response = await describe(request)
-    if not (request.auto_create and request.topics and config.auto_create_topics_enable):
-        return response
-    missing = sorted(set(request.topics) - {topic.name for topic in response.topics})
-    if not missing:
-        return response
-    specs = [rpc.TopicSpec(name, -1, -1, {}, b"", "") for name in missing[:MAX_SHORT_LIST]]  # Clients ask again.
-    created = await create(rpc.CreateTopicsRequest(specs, AUTO_CREATE_TIMEOUT_MS))
-    for result in created.results:
-        # A topic that cannot be created is absent from the response, and the client reports it as unknown.
-        if result.error not in (0, TopicAlreadyExists.code):
-            log.warning("Failed to create the topic %r automatically: %s", result.name, result.message)
-    return await describe(rpc.MetadataRequest(request.topics, max(created.index, request.min_index)))
+        return await self._cluster.find_group_coordinator(request)

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor, boot_ms, wall_ms
-from rayqueue.actors.broker import describe_or_create
+from rayqueue.actors.cluster_service import describe_or_create
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
 from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
 from rayqueue.actors.metadata_publisher import MetadataPublisher, PublishedLog

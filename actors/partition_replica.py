@@ -20,7 +20,9 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.cluster_service import ClusterService
 from rayqueue.actors.data_files import open_private, read_json, write_json
+from rayqueue.actors.kafka.handlers import serve_kafka_clients
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import BrokerNotAvailable, StorageError
@@ -111,6 +113,7 @@ class PartitionReplica(BrokerActor):
         manager.unclean_start = state.unclean
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
+        serve_kafka_clients(self, ClusterService(self), manager)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
         registration = RegisterReplicaActor(

@@ -172,6 +172,8 @@ def set_up_process(log_file: str, log_level: str) -> None:
     _log_to_file(log_file)
     log.info("Started process %d", os.getpid())
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+    # kio imports Hypothesis if it is installed, which would delay the first Kafka request by half a second.
+    sys.modules.setdefault("hypothesis", None)  # type: ignore[arg-type]
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

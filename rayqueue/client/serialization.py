@@ -10,7 +10,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-import google_crc32c
 import msgspec
 import numpy as np
 import numpy.typing as npt
@@ -19,7 +18,8 @@ import pyarrow as pa
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
-from rayqueue.protocol.ipc import PREFIX_SIZE, crc_of
+from rayqueue.protocol.batches import serialize_batch
+from rayqueue.protocol.ipc import wire_crc_of
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
 Serializer = Callable[[Any], bytes | None]
@@ -31,7 +31,6 @@ RECORD_OVERHEAD = 32
 
 # As seconds, these timestamps lie between 2001 and 2286. As milliseconds, they lie in the first months of 1970.
 _LIKELY_SECONDS = range(10**9, 10**10)
-_END_OF_STREAM_SIZE = 8
 
 # Keys and values
 
@@ -288,18 +287,8 @@ def encode_batch(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None 
         codec: "none", "lz4" or "zstd".
         memory: The memory shared with the leader. A large uncompressed message is written there if it fits.
     """
-    if codec == "none":
-        message = memory.write(batch) if memory and batch.get_total_buffer_size() >= BATCH_BYTES_MIN else None
-        if message is None:
-            message = batch.serialize()
-    else:
-        # Only the stream writer compresses. It adds the schema before the message and an end marker after it.
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
-            writer.write_batch(batch)
-        stream = sink.getvalue()
-        start = batch.schema.serialize().size
-        message = stream.slice(start, stream.size - start - _END_OF_STREAM_SIZE)
-    body_start = PREFIX_SIZE + int.from_bytes(message[4:8], "little")
-    header = message.slice(0, body_start).to_pybytes()
-    return message, google_crc32c.extend(crc_of(message.slice(body_start)), header)
+    is_shared = memory is not None and codec == "none" and batch.get_total_buffer_size() >= BATCH_BYTES_MIN
+    message = memory.write(batch) if memory is not None and is_shared else None
+    if message is None:
+        message = serialize_batch(batch, codec)
+    return message, wire_crc_of(message)

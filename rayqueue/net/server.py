@@ -13,7 +13,6 @@ import logging
 import resource
 import socket
 import ssl
-import struct
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -33,6 +32,7 @@ from rayqueue.net import framing
 from rayqueue.net.connection import Allocator, Connection
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
 from rayqueue.protocol.api import (
+    FIRST_NATIVE_KEY,
     HANDSHAKE,
     Api,
     HandshakeRequest,
@@ -45,9 +45,6 @@ from rayqueue.protocol.api import (
 )
 
 log = logging.getLogger(__name__)
-
-API_VERSIONS_KEY = 18  # Kafka's ApiVersions request.
-API_VERSIONS_MAX_VERSION = 2
 
 LISTEN_BACKLOG = 1024
 MAX_HANDSHAKE_BYTES = 4096
@@ -70,6 +67,8 @@ class Principal(enum.Enum):
 
 # Receives the connection, the correlation id, the request and its buffers.
 Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
+# Takes the arguments of `Connection.frame_received`.
+FrameHandler = Callable[[memoryview, bool], None]
 
 
 class MemoryBudget:
@@ -127,6 +126,9 @@ class Server:
     Attributes:
         port: The port that the server listens on, or 0 before `listen`.
         memory: The budget for large requests.
+        requires_token: Whether clients must present a token.
+        open_kafka_session: Returns the handler for the frames of a connection whose first request is one of Kafka's.
+            It is None if this process serves no Kafka clients.
     """
 
     def __init__(
@@ -145,11 +147,14 @@ class Server:
             raise ConfigError("The member token must be set and must differ from the client token.")
         self.identity = identity
         self.port = 0
-        self.max_request_bytes = max_request_bytes
+        # The allowance covers the headers around a batch of the maximum size.
+        self.max_client_frame_bytes = max_request_bytes + framing.SMALL_FRAME_BYTES
         self.max_in_flight = max_in_flight
         self.memory = MemoryBudget(queued_max_bytes)
         self.allocate = allocate
         self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
+        self.requires_token = bool(client_token)
+        self.open_kafka_session: Callable[[ServerConnection], FrameHandler] | None = None
         self._client_token = client_token
         self._member_token = member_token
         self._tls = tls
@@ -213,6 +218,13 @@ class Server:
         for task in list(self._tasks):
             task.cancel()
 
+    def track(self, handler: Awaitable[Response]) -> asyncio.Future[Response]:
+        """Runs the asynchronous part of a handler until it finishes or the server closes."""
+        task = asyncio.ensure_future(handler)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
     def new_connection(self) -> ServerConnection:
         """Returns the protocol for an accepted socket."""
         self._accepted += 1
@@ -225,27 +237,30 @@ class Server:
             del self._unauthenticated[oldest]
             oldest.close()
 
+    def connection_authenticated(self, connection: ServerConnection) -> None:
+        self._unauthenticated.pop(connection, None)
+
     def connection_closed(self, connection: ServerConnection) -> None:
         self._connections.pop(connection, None)
         self._unauthenticated.pop(connection, None)
-
-    def api_versions(self) -> dict[int, tuple[int, int]]:
-        """Returns the lowest and the highest supported version for each API key."""
-        native = {key: (api.version, api.version) for key, (api, _) in self.handlers.items()}
-        return {API_VERSIONS_KEY: (0, API_VERSIONS_MAX_VERSION), **native}
 
     def _handshake(
         self, connection: ServerConnection, correlation_id: int, request: HandshakeRequest, _: list[Buffer]
     ) -> None:
         if connection.principal is not Principal.NONE:
             raise ProtocolError("The connection has already completed its handshake.")
-        principal = self._authenticate(request.token)
+        principal = self.authenticate(request.token)
         self._check_identity(request)
-        self._unauthenticated.pop(connection, None)
         connection.authenticated(principal)
-        connection.respond(correlation_id, HandshakeResponse(self.identity, self.api_versions(), self.max_in_flight))
+        versions = {key: (api.version, api.version) for key, (api, _) in self.handlers.items()}
+        connection.respond(correlation_id, HandshakeResponse(self.identity, versions, self.max_in_flight))
 
-    def _authenticate(self, token: str) -> Principal:
+    def authenticate(self, token: str) -> Principal:
+        """Returns the principal that a token belongs to.
+
+        Raises:
+            AuthenticationError: The token is missing or wrong.
+        """
         if hmac.compare_digest(token.encode(), self._member_token.encode()):
             return Principal.MEMBER
         if not self._client_token or hmac.compare_digest(token.encode(), self._client_token.encode()):
@@ -284,15 +299,12 @@ class Server:
         if not inspect.isawaitable(response):
             connection.respond(correlation_id, response)
             return
-        task = asyncio.ensure_future(response)
-        self._tasks[task] = None
         connection.request_started()
-        task.add_done_callback(partial(self._handler_done, api, connection, correlation_id))
+        self.track(response).add_done_callback(partial(self._handler_done, api, connection, correlation_id))
 
     def _handler_done(
         self, api: Api[Any, Any], connection: ServerConnection, correlation_id: int, task: asyncio.Future[Any]
     ) -> None:
-        del self._tasks[task]
         connection.request_finished()
         if task.cancelled():
             connection.fail(correlation_id, BrokerNotAvailable(f"The {self.identity.role} is shutting down."))
@@ -312,7 +324,8 @@ def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
 class ServerConnection(Connection):
     """The server's end of a connection.
 
-    Until the handshake succeeds, the connection accepts only small frames and holds no buffer.
+    If the cluster requires a token, the connection accepts only small frames and holds no buffer until the peer has
+    authenticated. Otherwise the first request of a Kafka client can already be a large one.
 
     Attributes:
         number: The position of this connection among those that the server has accepted.
@@ -323,12 +336,15 @@ class ServerConnection(Connection):
     """
 
     def __init__(self, server: Server, number: int) -> None:
-        super().__init__(MAX_HANDSHAKE_BYTES, server.allocate)
+        super().__init__(
+            MAX_HANDSHAKE_BYTES if server.requires_token else server.max_client_frame_bytes, server.allocate
+        )
         self.number = number
         self.principal = Principal.NONE
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
         self._server = server
+        self._kafka_session: FrameHandler | None = None
         self._in_flight = 0
         self._reserved_bytes = 0
         self._correlation_id = 0  # Of the request that is being handled.
@@ -383,15 +399,21 @@ class ServerConnection(Connection):
     # Receiving
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
+        if self._kafka_session is not None:
+            self._kafka_session(frame, copy)
+            if self._reserved_bytes:
+                self._release_memory()
+            return
         if len(frame) < REQUEST_HEADER_END:
             raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
         key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         self._correlation_id = correlation_id
-        if key == API_VERSIONS_KEY:
-            self.write([_api_versions_response(correlation_id, version, self._server.api_versions())])
-            return
         if self.principal is Principal.NONE and key != HANDSHAKE.key:
-            raise AuthenticationError("The first request on a connection must be the handshake.")
+            if key >= FIRST_NATIVE_KEY or self._server.open_kafka_session is None:
+                raise AuthenticationError("The first request on a connection must be the handshake.")
+            self._kafka_session = self._server.open_kafka_session(self)
+            self.frame_received(frame, copy)
+            return
         api, callback = self._server.handlers.get(key, (None, None))
         if api is None or callback is None or version != api.version:
             raise UnsupportedVersion(
@@ -419,11 +441,16 @@ class ServerConnection(Connection):
             self._release_memory()
 
     def frame_rejected(self, error: RayQueueError) -> None:
+        if self.closed:
+            return
         level = logging.DEBUG if self.principal is Principal.NONE else logging.INFO
         log.log(level, "Closed the connection of %r: %s", self, error)
-        self.fail(self._correlation_id, error)
-        # Closing a socket with unread data resets the connection, and the peer could lose the error. So the
-        # connection discards its input until the peer disconnects.
+        if self._kafka_session is None:
+            # Closing a socket with unread data resets the connection, and the peer could lose the error. So the
+            # connection discards its input until the peer disconnects.
+            self.fail(self._correlation_id, error)
+        else:
+            self.transport.close()  # Kafka's protocol has no response for such an error.
         self.closed = True
         self._release_memory()
         if not self.transport.is_closing():
@@ -471,11 +498,10 @@ class ServerConnection(Connection):
     def authenticated(self, principal: Principal) -> None:
         """Lifts the limits of an unauthenticated connection."""
         self._cancel_timer()
+        self._server.connection_authenticated(self)
         self.principal = principal
         is_member = principal is Principal.MEMBER
-        # The allowance covers the headers around a batch of the maximum size.
-        client_limit = self._server.max_request_bytes + framing.SMALL_FRAME_BYTES
-        self.max_frame_bytes = framing.MAX_FRAME_BYTES if is_member else client_limit
+        self.max_frame_bytes = framing.MAX_FRAME_BYTES if is_member else self._server.max_client_frame_bytes
         if (sock := self.transport.get_extra_info("socket")) is not None:
             framing.configure_socket(sock)
 
@@ -486,6 +512,7 @@ class ServerConnection(Connection):
         super().connection_lost(exc)
         self._release_memory()
         self.callbacks.clear()
+        self._kafka_session = None
 
     def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
         self._cancel_timer()
@@ -495,13 +522,3 @@ class ServerConnection(Connection):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-
-def _api_versions_response(correlation_id: int, version: int, versions: dict[int, tuple[int, int]]) -> bytes:
-    """Returns the response to Kafka's ApiVersions request. A version that is too new gets an error in version 0."""
-    supported = 0 <= version <= API_VERSIONS_MAX_VERSION
-    body = struct.pack(">ihi", correlation_id, 0 if supported else UnsupportedVersion.code, len(versions))
-    body += b"".join(struct.pack(">hhh", key, *supported_range) for key, supported_range in versions.items())
-    if supported and version >= 1:
-        body += struct.pack(">i", 0)  # The throttle time.
-    return SIZE.pack(len(body)) + body

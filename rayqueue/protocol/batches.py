@@ -261,16 +261,21 @@ def with_offsets(message: ipc.IpcMessage, offsets: Offsets) -> ipc.IpcMessage:
     return ipc.IpcMessage(message.length, nodes, buffers, message.codec, b"", body)
 
 
-def encode_batch(batch: pa.RecordBatch, codec: str = "none") -> ipc.IpcMessage:
-    """Serializes a record batch with the given compression codec."""
+def serialize_batch(batch: pa.RecordBatch, codec: str) -> pa.Buffer:
+    """Returns the IPC message of a record batch, compressed with "none", "lz4" or "zstd"."""
     if codec == "none":
-        return ipc.split_message(batch.serialize())
-    sink = pa.BufferOutputStream()
+        return batch.serialize()
+    sink = pa.BufferOutputStream()  # Only the stream writer compresses. It writes the schema before the message.
     with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
         writer.write_batch(batch)
         end = sink.tell()
     start = batch.schema.serialize().size
-    return ipc.split_message(sink.getvalue().slice(start, end - start))
+    return sink.getvalue().slice(start, end - start)
+
+
+def encode_batch(batch: pa.RecordBatch, codec: str = "none") -> ipc.IpcMessage:
+    """Returns the parts of the message that `serialize_batch` returns."""
+    return ipc.split_message(serialize_batch(batch, codec))
 
 
 def gap_batch(schema: pa.Schema, first: int, last: int, leader_epoch: int, timestamp: int) -> ipc.LogBatch:

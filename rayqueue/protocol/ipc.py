@@ -162,6 +162,12 @@ def wire_crc(message: IpcMessage, body_crc: int) -> int:
     return google_crc32c.extend(body_crc, message.header)
 
 
+def wire_crc_of(message: pa.Buffer) -> int:
+    """Returns the `wire_crc` of a message that is in one piece."""
+    body_start = PREFIX_SIZE + int.from_bytes(message[4:8], "little")
+    return google_crc32c.extend(crc_of(message.slice(body_start)), message.slice(0, body_start).to_pybytes())
+
+
 def matches_crc(metadata: bytes, body: Bytes, crc: int) -> bool:
     """Returns whether a stored message has the given CRC, both in its content and in its header."""
     computed = google_crc32c.extend(crc_of(body), metadata[:CRC_AT] + _ZERO_CRC + metadata[CRC_END:])

@@ -11,10 +11,8 @@ from typing import Any, TypeVar
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import (
     FencedLeaderEpoch,
-    InvalidTopic,
     NotEnoughReplicas,
     OffsetOutOfRange,
     ProtocolError,
@@ -37,6 +35,8 @@ Query = TypeVar("Query")
 Result = TypeVar("Result")
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
+# The queries of a request run in steps of this size. That overlaps their waiting, but does not occupy the loop.
+CONCURRENT_QUERIES = 32
 MAX_SPLITS_PER_RESPONSE = 65_536
 # The client continues a search for written records that stops at one of these limits.
 MAX_SEARCHED_BATCHES = 1 << 20
@@ -191,11 +191,6 @@ class ReplicaApis:
 
         async def delete(query: rpc.DeleteRecordsQuery) -> rpc.OffsetResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            if partition.topic.name in INTERNAL_TOPICS:
-                raise InvalidTopic(
-                    f"Cannot delete records of the internal topic {partition.topic.name}. Delete a group or its "
-                    "offsets instead."
-                )
             return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s))
 
         return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
@@ -275,9 +270,8 @@ async def _run_queries(
             return result_type(error=error.code, message=str(error))
 
     results: list[Any] = []
-    # The steps overlap the waiting of several queries, and keep a huge request from occupying the loop.
-    for start in range(0, len(queries), 32):
-        results += await asyncio.gather(*map(run_one, queries[start : start + 32]))
+    for start in range(0, len(queries), CONCURRENT_QUERIES):
+        results += await asyncio.gather(*map(run_one, queries[start : start + CONCURRENT_QUERIES]))
     return results
 
 

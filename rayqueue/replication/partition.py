@@ -33,16 +33,19 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.backoff import doubled
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.coordination.metadata import NO_LEADER, PartitionRecord, UncleanReplica
 from rayqueue.errors import (
     CorruptLog,
     CorruptRecord,
     FencedLeaderEpoch,
+    InvalidTopic,
     NotEnoughReplicas,
     NotEnoughReplicasAfterAppend,
     NotLeaderOrFollower,
     OffsetOutOfRange,
+    OutOfOrderSequence,
     RayQueueError,
     RequestTimeout,
     StorageError,
@@ -333,6 +336,19 @@ class Partition:
             raise NotLeaderOrFollower(f"The new leader of partition {self} does not know the committed offset yet.")
         return self.log
 
+    def epoch_of(self, offset: int) -> int:
+        """Returns the leader epoch of the record at an offset. At the end of the log, it is the current epoch."""
+        log = self.leader_log()
+        position = bisect_right(log.leader_epochs, offset, key=lambda entry: entry[1])
+        return log.leader_epochs[position - 1][0] if position and offset < log.end_offset else self.leader_epoch
+
+    def end_of_epoch(self, epoch: int) -> tuple[int, int]:
+        """Returns the leader's latest epoch that is not above `epoch`, and the offset at which it ends (KIP-320)."""
+        if self.leader is None or self.log is None:
+            raise self.not_leader_error()
+        found, end_offset = _end_of_epoch(self.log, epoch)
+        return (epoch if found == NO_EPOCH or epoch == self.leader_epoch else found), end_offset
+
     # Appending as the leader
 
     def write_pending(self) -> None:
@@ -402,6 +418,8 @@ class Partition:
             raise FencedLeaderEpoch(f"Partition {self} has leader epoch {self.leader_epoch}, not {batch.leader_epoch}.")
         if acks == ACKS_ALL and len(leader.isr) < self.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr(leader))
+        if batch.needs_predecessor and batch.producer_id not in self.producers.entries:
+            raise OutOfOrderSequence(f"The previous batch of producer {batch.producer_id} is not in partition {self}.")
 
     def _describe_small_isr(self, leader: IsrTracker) -> str:
         required = self.config.min_insync_replicas
@@ -1052,9 +1070,14 @@ class Partition:
         """Deletes the records below `offset` on all in-sync replicas, and returns the new start offset (KIP-107).
 
         Raises:
+            InvalidTopic: The topic is internal.
             OffsetOutOfRange: The offset is above the high watermark.
             RequestTimeout: A replica has not deleted the records yet. They would reappear if it became the leader.
         """
+        if self.topic.name in INTERNAL_TOPICS:
+            raise InvalidTopic(
+                f"Cannot delete records of the internal topic {self.topic.name}. Delete a group or its offsets instead."
+            )
         log, leader, loop = self.leader_log(), self.leader, self._context.loop
         if not 0 <= offset <= self.high_watermark:
             raise OffsetOutOfRange(

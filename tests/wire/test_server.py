@@ -208,17 +208,6 @@ async def test_member_token_allows_member_requests(run):
         assert await client.call(frame(SECRET.key, [])) == (0, "secret", b"")
 
 
-@pytest.mark.parametrize(("version", "code", "trailer"), [(0, 0, 0), (2, 0, 4), (4, 35, 0)])
-@on_both_loops
-async def test_kafka_api_versions_request_is_answered_before_authentication(run, version, code, trailer):
-    async with serving() as server, raw_client(server, token=None) as client:
-        client.writer.write(struct.pack(">ihhih", 10, 18, version, 42, -1))
-        response = await client.read_frame()
-    correlation_id, actual_code, count = struct.unpack_from(">ihi", response)
-    assert (correlation_id, actual_code, len(response)) == (42, code, 10 + 6 * count + trailer)
-    assert {(18, 0, 2), (ECHO.key, 0, 0)} <= set(struct.iter_unpack(">hhh", response[10 : 10 + 6 * count]))
-
-
 @on_both_loops
 async def test_caller_detects_an_unsupported_version_before_sending(run):
     async with serving() as server:

@@ -1,0 +1,255 @@
+"""Kafka's Produce API. Each Kafka batch becomes one Arrow batch in the log, with the producer's id, epoch and sequence.
+
+The converted batches go through `ReplicaManager.append` like those of a native producer, including their validation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.actors.kafka.partitions import LocalPartitions, json_codec, topic_key
+from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.coordination.metadata import Topic
+from rayqueue.errors import RayQueueError, from_code
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.server import MemoryBudget, ServerConnection
+from rayqueue.protocol import ipc, small_batches
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, SEQUENCE_MODULUS
+from rayqueue.protocol.batches import serialize_batch
+from rayqueue.protocol.kafka import apis, records
+from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
+from rayqueue.protocol.kafka.records import KafkaBatch, KafkaRecords
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.protocol.schemas import TIMESTAMP_TYPE
+from rayqueue.replication.partition import NO_EPOCH, Partition
+
+# The loop converts a request up to this size itself, which includes the largest one that clients send by default.
+# Larger requests go to the validation pool. So do compressed batches and JSON, whose size does not bound their work.
+MAX_INLINE_BYTES = (1 << 20) + SMALL_FRAME_BYTES
+# Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
+STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
+MAX_UNACKNOWLEDGED_PARTITIONS = 10_000
+
+# The topic as the request names it, the partition, the producer id and the producer epoch.
+SequenceKey = tuple[str | bytes, int, int, int]
+
+
+class ProduceApi:
+    """Handles the produce requests of a replica actor."""
+
+    def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
+        self._partitions = partitions
+        self._memory = server.actor.server.memory
+        self._sessions: dict[ServerConnection, ProduceSession] = {}
+        server.register(apis.PRODUCE, self._produce, pipelined=True)
+
+    def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
+        connection = request.connection
+        if connection not in self._sessions:
+            self._sessions[connection] = ProduceSession(self._partitions, self._memory)
+            connection.on_close(partial(self._sessions.__delitem__, connection))
+        return self._sessions[connection].handle(request)
+
+
+@dataclass(slots=True)
+class _Append:
+    """One batch on its way from the request to the log. `response` is the partition's entry in the response."""
+
+    topic: Topic
+    partition: Partition
+    source: KafkaBatch
+    sequence_key: SequenceKey
+    needs_predecessor: bool
+    response: Message
+
+
+# A batch that has been converted, with the arguments for `ReplicaManager.append`.
+_Converted = tuple[_Append, ProduceBatch, Buffer]
+
+
+class ProduceSession:
+    """The produce requests of one connection.
+
+    A partition accepts any sequence number from a producer that it does not know. If a producer's first batch fails,
+    for example because the leader is still starting, the batch behind it could overtake its retry. The session
+    therefore marks each batch that continues an unacknowledged one.
+    """
+
+    def __init__(self, partitions: LocalPartitions, memory: MemoryBudget) -> None:
+        self._partitions = partitions
+        self._context = partitions.manager.context
+        self._memory = memory
+        # The sequence number after the last batch of each producer and partition, unless that batch was acknowledged.
+        self._unacknowledged: dict[SequenceKey, int] = {}
+
+    def handle(self, request: KafkaRequest) -> Awaitable[Message | None]:
+        """Starts appending the batches of a request, and returns its response."""
+        appends: list[_Append] = []
+        topics = request.body["topic_data"]
+        for topic in topics:
+            key, entries = topic_key(topic), topic.pop("partition_data")
+            topic["partition_responses"] = [self._accept(request, key, entry, appends) for entry in entries]
+        is_simple = not any(append.topic.typed or append.source.codec != "none" for append in appends)
+        if is_simple and request.size <= MAX_INLINE_BYTES:
+            return self._append(request, self._convert_all(appends))
+        request.connection.pause_reading()  # The next request must not overtake this one.
+        self._memory.charge(request.size)
+        return self._convert_on_pool(request, appends)
+
+    def _accept(self, request: KafkaRequest, key: str | bytes, entry: Message, appends: list[_Append]) -> Message:
+        """Adds the batch for one partition to `appends` unless it has already failed, and returns its response."""
+        response = {"index": entry["index"], "base_offset": -1}
+        try:
+            if request.body["acks"] not in (-1, 0, 1):
+                raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
+            batch = records.read_batch(entry["records"] or memoryview(b""))
+            sequence_key = key, entry["index"], batch.producer_id, batch.producer_epoch
+            needs_predecessor = batch.producer_id != NO_PRODUCER and self._record_sent(sequence_key, batch)
+            topic, partition = self._partitions.leader(key, entry["index"])
+            appends.append(_Append(topic, partition, batch, sequence_key, needs_predecessor, response))
+        except RayQueueError as error:
+            _set_error(response, error)
+        return response
+
+    def _record_sent(self, key: SequenceKey, batch: KafkaBatch) -> bool:
+        """Remembers an idempotent batch, and returns whether it continues an unacknowledged one."""
+        expected = self._unacknowledged.pop(key, None)
+        self._unacknowledged[key] = _next_sequence(batch)
+        if len(self._unacknowledged) > MAX_UNACKNOWLEDGED_PARTITIONS:
+            del self._unacknowledged[next(iter(self._unacknowledged))]
+        return expected == batch.base_sequence
+
+    # Converting
+
+    async def _convert_on_pool(self, request: KafkaRequest, appends: list[_Append]) -> Message | None:
+        context = self._context
+        try:
+            converted = await context.loop.run_in_executor(context.validation_pool, self._convert_all, appends)
+            appending = self._append(request, converted)
+        finally:
+            self._memory.release(request.size)
+            request.connection.resume_reading()
+        return await appending
+
+    def _convert_all(self, appends: list[_Append]) -> list[_Converted]:
+        """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it."""
+        now_ms = int(self._context.wall_clock() * 1000)
+        limit = min(MAX_DECOMPRESSED_REQUEST_BYTES, self._context.config.socket_request_max_bytes)
+        converted = []
+        for append in appends:
+            allowed, limit = limit, 0  # A batch that fails to decompress may have used the whole limit.
+            try:
+                data = records.decompress(append.source, allowed)
+                limit = allowed if append.source.codec == "none" else allowed - len(data)
+                converted.append(
+                    (append, *_convert(append, records.read_records(append.source, data, now_ms), len(data)))
+                )
+            except RayQueueError as error:
+                _set_error(append.response, error)
+        return converted
+
+    # Appending
+
+    def _append(self, request: KafkaRequest, converted: list[_Converted]) -> asyncio.Future[Message | None]:
+        future: asyncio.Future[Message | None] = self._context.loop.create_future()
+        if not converted:
+            _complete(request, future)
+            return future
+
+        def respond() -> None:
+            for (append, _, _), result in zip(converted, delayed.results, strict=True):
+                if result.error:
+                    _set_error(append.response, from_code(result.error, result.message))
+                    continue
+                log = append.partition.log
+                append.response["base_offset"] = result.base_offset
+                append.response["log_append_time"] = result.timestamp
+                append.response["log_start_offset"] = -1 if log is None else log.start_offset
+                if self._unacknowledged.get(append.sequence_key) == _next_sequence(append.source):
+                    del self._unacknowledged[append.sequence_key]
+            _complete(request, future)
+
+        size = request.size + sum(len(data) for _, _, data in converted)
+        self._memory.charge(size)
+        delayed = self._partitions.manager.append(
+            [batch for _, batch, _ in converted],
+            [data for _, _, data in converted],
+            request.body["acks"],
+            request.body["timeout"],
+            partial(self._context.defer, self._context.responses, respond),
+            on_written=partial(self._memory.release, size),
+        )
+        return future
+
+
+def _next_sequence(batch: KafkaBatch) -> int:
+    return (batch.base_sequence + batch.record_count) % SEQUENCE_MODULUS
+
+
+def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceBatch, Buffer]:
+    """Returns the description and the Arrow message of a batch whose uncompressed records have `size` bytes."""
+    topic, source, count = append.topic, append.source, append.source.record_count
+    codec = append.partition.config.compression_type
+    if codec == "producer":
+        codec = STORED_CODECS[source.codec]
+    message: Buffer
+    if (
+        not topic.typed
+        and codec == "none"
+        and count <= small_batches.WRITE_RECORDS_MAX
+        and size <= small_batches.BYTES_MAX
+    ):
+        message, crc = small_batches.write_message(*parsed)
+    else:
+        if topic.typed:
+            columns = json_codec(topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
+        else:
+            columns = records.default_columns(parsed)
+        timestamps = pa.py_buffer(np.array(parsed.timestamps, np.int64))
+        columns.append(pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, timestamps]))
+        message = serialize_batch(pa.RecordBatch.from_arrays(columns, schema=append.partition.topic.schema), codec)
+        crc = ipc.wire_crc_of(message)
+    batch = ProduceBatch(
+        topic_id=topic.topic_id,
+        partition=append.partition.index,
+        leader_epoch=NO_EPOCH,
+        producer_id=source.producer_id,
+        producer_epoch=source.producer_epoch,
+        base_sequence=source.base_sequence,
+        record_count=count,
+        min_timestamp=min(parsed.timestamps),
+        max_timestamp=max(parsed.timestamps),
+        attributes=COMPRESSION_CODES[codec],
+        crc=crc,
+        needs_predecessor=append.needs_predecessor,
+    )
+    return batch, message
+
+
+def _set_error(response: Message, error: RayQueueError) -> None:
+    response["error_code"], response["error_message"] = error_code(error.code), str(error)
+    if isinstance(error, InvalidJsonRecord):  # The client reports the error for this record (KIP-467).
+        response["record_errors"] = [{"batch_index": error.index, "batch_index_error_message": str(error)}]
+
+
+def _complete(request: KafkaRequest, future: asyncio.Future[Message | None]) -> None:
+    """Sets the response. With `acks=0` there is none, and an error closes the connection, as in Kafka."""
+    if future.cancelled():
+        return
+    topics = request.body["topic_data"]
+    if request.body["acks"] != 0:
+        future.set_result({"responses": topics})
+        return
+    errors = [one["error_message"] for topic in topics for one in topic["partition_responses"] if "error_code" in one]
+    if errors:
+        future.set_exception(RayQueueError(f"A produce request with acks=0 failed: {errors[0]}"))
+    else:
+        future.set_result(None)

@@ -1,0 +1,264 @@
+"""The connections of Kafka clients: version negotiation, SASL, dispatching, and the order of responses.
+
+Kafka clients use the same listener as native ones. The API key of the first request shows which protocol a connection
+speaks. The frames have this layout, in which only flexible versions have tagged fields (KIP-482):
+
+    request      size i32 | API key i16 | API version i16 | correlation id i32 | client id | tagged fields | body
+    response     size i32 | correlation id i32 | tagged fields | body
+
+As in Kafka, a connection handles one request at a time, and a request that cannot be answered closes the connection.
+Only produce requests overlap. A Kafka connection always has the client principal, whichever token it presents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import struct
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from rayqueue.actors.actor import BrokerActor
+from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.net.server import Principal, ServerConnection
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
+from rayqueue.protocol.kafka.codec import Message, Schema, load_schemas
+
+log = logging.getLogger(__name__)
+
+SASL_MECHANISM = "PLAIN"
+# The maximum time for which a request waits while this process is starting.
+START_WAIT_S = 5.0
+
+_RESPONSE_HEADER = struct.Struct(">ii")
+_BEFORE_AUTHENTICATION = (apis.API_VERSIONS, apis.SASL_HANDSHAKE, apis.SASL_AUTHENTICATE)
+
+
+@dataclass(slots=True)
+class KafkaRequest:
+    """A decoded request.
+
+    Attributes:
+        size: The size of the request on the wire, in bytes.
+    """
+
+    version: int
+    body: Message
+    client_id: str
+    connection: ServerConnection
+    size: int
+
+    @property
+    def client_host(self) -> str:
+        """The client's IP address."""
+        peer = self.connection.transport.get_extra_info("peername")
+        return peer[0] if peer else ""
+
+
+# A handler returns the response, or None if the request gets none. An exception closes the connection.
+Handler = Callable[[KafkaRequest], Message | Awaitable[Message | None] | None]
+
+
+class KafkaServer:
+    """Accepts Kafka clients on the listener of an actor.
+
+    Attributes:
+        handlers: The handler for each API key, and whether the next request may start before it has finished.
+        schemas: The request and response schemas that have been loaded, by API key and version.
+    """
+
+    def __init__(self, actor: BrokerActor) -> None:
+        self.actor = actor
+        self.handlers: dict[int, tuple[Handler, bool]] = {}
+        self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
+        actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
+
+    def register(self, api: KafkaApi, handler: Handler, *, pipelined: bool = False) -> None:
+        """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines."""
+        assert api.key not in self.handlers, f"{api.name} is already registered."
+        self.handlers[api.key] = handler, pipelined
+
+
+@dataclass(slots=True)
+class _Exchange:
+    """A request whose response has not been sent. `frame` is None until it is known, and empty if there is none."""
+
+    api: KafkaApi
+    correlation_id: int
+    schema: Schema
+    frame: bytes | bytearray | None = None
+
+
+class KafkaSession:
+    """The state of one Kafka connection."""
+
+    def __init__(self, server: KafkaServer, connection: ServerConnection) -> None:
+        self._server = server
+        self._actor = server.actor
+        self._connection = connection
+        self._exchanges: deque[_Exchange] = deque()
+        self._sasl_version: int | None = None  # The version of a SaslHandshake whose credentials have not arrived.
+        self._own_handlers: dict[int, tuple[Handler, bool]] = {
+            apis.API_VERSIONS.key: (self._api_versions, False),
+            apis.SASL_HANDSHAKE.key: (self._sasl_handshake, False),
+            apis.SASL_AUTHENTICATE.key: (self._sasl_authenticate, False),
+        }
+        if not self._actor.server.requires_token:
+            connection.authenticated(Principal.CLIENT)
+
+    # Receiving
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        """Handles one frame.
+
+        Raises:
+            RayQueueError: The connection must be closed.
+        """
+        if self._sasl_version == 0:  # This version sends the credentials in a frame without a header.
+            self._authenticate(bytes(frame[SIZE.size :]))
+            self._connection.write([SIZE.pack(0)])
+            return
+        if len(frame) < REQUEST_HEADER_END:
+            raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
+        key, version, _, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        api = apis.SUPPORTED.get(key)
+        if api is None or not (api.min_version <= version <= api.max_version or api is apis.API_VERSIONS):
+            raise UnsupportedVersion(f"Version {version} of Kafka's API {key} is not supported.")
+        if self._connection.principal is Principal.NONE and api not in _BEFORE_AUTHENTICATION:
+            log.info("Rejected the Kafka client %r, which did not authenticate with SASL/PLAIN", self._connection)
+            raise AuthenticationError("The cluster requires SASL/PLAIN with its token as the password.")
+        if not api.min_version <= version <= api.max_version:
+            version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
+        if copy:
+            frame = memoryview(frame.tobytes())
+        if (key, version) in self._server.schemas and self._actor.registered:
+            self._dispatch(api, version, frame)
+        else:
+            self._connection.pause_reading()
+            self._actor.spawn(self._dispatch_when_ready(api, version, frame))
+
+    async def _dispatch_when_ready(self, api: KafkaApi, version: int, frame: memoryview) -> None:
+        """Loads the schemas on first use, so that a cluster without Kafka clients does not pay for them."""
+        actor = self._actor
+        self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
+        try:
+            # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
+            if not await actor.wait_until_registered(START_WAIT_S):
+                raise BrokerNotAvailable("This process is starting.")
+            if not self._connection.closed:
+                self._dispatch(api, version, frame)
+        except Exception as error:
+            self._fail(api, error)
+        self._connection.resume_reading()
+
+    def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> None:
+        connection = self._connection
+        registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
+        if registered is None:
+            raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
+        handler, pipelined = registered
+        request_schema, response_schema = self._server.schemas[api.key, version]
+        _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        body_at = REQUEST_HEADER_END + max(0, name_length)
+        client_id = str(frame[REQUEST_HEADER_END:body_at][:MAX_CLIENT_ID_BYTES], "utf-8", "replace")
+        if client_id and not connection.client_id:
+            connection.client_id = repr(client_id)
+        body = request_schema.decode(frame, body_at, has_tagged_header=request_schema.flexible)
+
+        exchange = _Exchange(api, correlation_id, response_schema)
+        self._exchanges.append(exchange)
+        response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
+        if not inspect.isawaitable(response):
+            self._respond(exchange, response)
+            return
+        if pipelined:
+            connection.request_started()
+        else:
+            connection.pause_reading()
+        self._actor.server.track(response).add_done_callback(partial(self._handler_done, exchange, pipelined))
+
+    # Responding
+
+    def _handler_done(self, exchange: _Exchange, pipelined: bool, task: asyncio.Future[Message | None]) -> None:
+        try:
+            if not task.cancelled():
+                self._respond(exchange, task.result())
+        except Exception as error:
+            self._fail(exchange.api, error)
+        if pipelined:
+            self._connection.request_finished()
+        else:
+            self._connection.resume_reading()
+
+    def _respond(self, exchange: _Exchange, response: Message | None) -> None:
+        """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
+        if response is None:
+            exchange.frame = b""
+        else:
+            # The header of an ApiVersions response never has tagged fields, so that any client can read it.
+            has_tagged_fields = exchange.schema.flexible and exchange.api is not apis.API_VERSIONS
+            frame = exchange.schema.encode(response, bytearray(_RESPONSE_HEADER.size + has_tagged_fields))
+            _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, exchange.correlation_id)
+            exchange.frame = frame
+        while self._exchanges and (ready := self._exchanges[0].frame) is not None:
+            self._exchanges.popleft()
+            self._connection.write([ready])
+
+    def _fail(self, api: KafkaApi, error: Exception) -> None:
+        if isinstance(error, RayQueueError):
+            self._connection.frame_rejected(error)
+        else:
+            log.error("Failed to handle a %s request of %r", api.name, self._connection, exc_info=error)
+            self._connection.close()
+
+    # ApiVersions and SASL
+
+    def _api_versions(self, request: KafkaRequest) -> Message:
+        api = apis.API_VERSIONS
+        return {
+            "error_code": 0 if api.min_version <= request.version <= api.max_version else UnsupportedVersion.code,
+            "api_keys": [
+                # Old versions of librdkafka do not compress unless Produce version 0 is listed. Kafka 4 does the same.
+                {
+                    "api_key": key,
+                    "min_version": 0 if one is apis.PRODUCE else one.min_version,
+                    "max_version": one.max_version,
+                }
+                for key, one in sorted(apis.SUPPORTED.items())
+            ],
+        }
+
+    def _sasl_handshake(self, request: KafkaRequest) -> Message:
+        if request.body["mechanism"] != SASL_MECHANISM:
+            return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": [SASL_MECHANISM]}
+        self._sasl_version = request.version
+        return {"mechanisms": [SASL_MECHANISM]}
+
+    def _sasl_authenticate(self, request: KafkaRequest) -> Message:
+        if self._sasl_version is None:
+            raise ProtocolError("A SaslHandshake request must precede the SaslAuthenticate request.")
+        try:
+            self._authenticate(request.body["auth_bytes"])
+        except AuthenticationError as error:
+            self._actor.loop.call_soon(self._connection.frame_rejected, error)  # The response is sent first.
+            self._connection.pause_reading()
+            return {"error_code": error.code, "error_message": str(error)}
+        return {}
+
+    def _authenticate(self, credentials: bytes) -> None:
+        """Checks a message of the PLAIN mechanism (RFC 4616), whose last field is the password."""
+        self._sasl_version = None
+        fields = credentials.split(b"\0", 2)
+        try:
+            self._actor.server.authenticate(fields[2].decode(errors="replace") if len(fields) == 3 else "")
+        except AuthenticationError:
+            log.info("Rejected the Kafka client %r, which sent a wrong password", self._connection)
+            raise AuthenticationError(
+                "The password is wrong. Use any user name, and the token that `rayqueue start` printed as the password."
+            ) from None
+        self._connection.authenticated(Principal.CLIENT)

@@ -1,0 +1,100 @@
+"""The APIs and error codes of Kafka's protocol that rayqueue supports, and the ids of its Kafka nodes.
+
+A Kafka client expects one address for each broker id, but a rayqueue broker is a pool of processes. Every replica actor
+is therefore a Kafka node, so that clients send records directly to the process that leads the partition.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from rayqueue.errors import CorruptLog, InvalidRecord, RayQueueError, SchemaMismatch, StorageError
+
+NODE_IDS_PER_SLOT = 10_000
+NO_NODE = -1
+NO_TOPIC_ID = bytes(16)
+
+
+def node_id(broker_id: int, slot: int) -> int:
+    """Returns the Kafka node id of a replica actor. The first replica actor of a broker has the broker's id."""
+    return slot * NODE_IDS_PER_SLOT + broker_id
+
+
+def broker_of(node: int) -> int:
+    """Returns the id of the broker to which a Kafka node belongs."""
+    return node % NODE_IDS_PER_SLOT
+
+
+class KafkaApi(NamedTuple):
+    """One of Kafka's APIs, with the range of versions that rayqueue supports."""
+
+    key: int
+    name: str
+    min_version: int
+    max_version: int
+
+
+# Every process advertises this whole table, because some clients ask only the first server that they reach.
+SUPPORTED: dict[int, KafkaApi] = {}
+
+
+def _supported(key: int, name: str, min_version: int, max_version: int) -> KafkaApi:
+    api = SUPPORTED[key] = KafkaApi(key, name, min_version, max_version)
+    return api
+
+
+# Connections
+API_VERSIONS = _supported(18, "ApiVersions", 0, 4)
+SASL_HANDSHAKE = _supported(17, "SaslHandshake", 0, 1)
+SASL_AUTHENTICATE = _supported(36, "SaslAuthenticate", 0, 2)
+
+# Metadata
+METADATA = _supported(3, "Metadata", 0, 13)
+DESCRIBE_CLUSTER = _supported(60, "DescribeCluster", 0, 1)
+FIND_COORDINATOR = _supported(10, "FindCoordinator", 0, 4)
+INIT_PRODUCER_ID = _supported(22, "InitProducerId", 0, 4)
+
+# Records
+PRODUCE = _supported(0, "Produce", 3, 13)
+FETCH = _supported(1, "Fetch", 4, 17)
+LIST_OFFSETS = _supported(2, "ListOffsets", 1, 7)
+OFFSET_FOR_LEADER_EPOCH = _supported(23, "OffsetForLeaderEpoch", 2, 4)
+DELETE_RECORDS = _supported(21, "DeleteRecords", 0, 2)
+DESCRIBE_LOG_DIRS = _supported(35, "DescribeLogDirs", 1, 3)
+
+# Consumer groups
+
+# Administration
+
+
+class ErrorCode(enum.IntEnum):
+    """Kafka's error codes that handlers only return, and that have no exception class."""
+
+    LEADER_NOT_AVAILABLE = 5
+    COORDINATOR_LOAD_IN_PROGRESS = 14
+    UNSUPPORTED_SASL_MECHANISM = 33
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
+    FETCH_SESSION_ID_NOT_FOUND = 70
+    UNSUPPORTED_ENDPOINT_TYPE = 115
+
+
+class InvalidRequiredAcks(RayQueueError):
+    """A produce request has a value of `acks` other than -1, 0 or 1."""
+
+    code = 21
+
+
+class UnknownTopicId(RayQueueError):
+    """No topic has the id in the request."""
+
+    code = 100
+
+
+_FIRST_NATIVE_CODE = 1000
+_EQUIVALENT_CODES = {SchemaMismatch.code: InvalidRecord.code, CorruptLog.code: StorageError.code}
+
+
+def error_code(code: int) -> int:
+    """Returns Kafka's code for the code of a `RayQueueError`. Most of them are the same."""
+    return code if code < _FIRST_NATIVE_CODE else _EQUIVALENT_CODES.get(code, RayQueueError.code)
