@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.cluster_service import ClusterService
+from rayqueue.actors.kafka.admin_apis import AdminApis
 from rayqueue.actors.kafka.fetch import FetchApi
 from rayqueue.actors.kafka.log_apis import LogApis
 from rayqueue.actors.kafka.metadata_apis import MetadataApis
@@ -23,6 +24,7 @@ def serve_kafka_clients(actor: BrokerActor, cluster: ClusterService, manager: Re
     """
     server = KafkaServer(actor)
     MetadataApis(server, cluster)
+    AdminApis(server)
     if manager is not None:
         partitions = LocalPartitions(manager, actor.metadata)
         ProduceApi(server, partitions)

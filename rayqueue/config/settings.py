@@ -65,6 +65,7 @@ class Setting:
         doc: The description in the settings reference.
         aliases: The names that other Kafka clients use for this setting.
         convert_alias: Converts a value that was given under an alias, if the alias has another unit or range.
+        secret: Whether the value must never be displayed.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Setting:
     doc: str
     aliases: Sequence[str]
     convert_alias: Validator | None
+    secret: bool
 
     @property
     def attribute(self) -> str:
@@ -90,7 +92,9 @@ def setting(
     secret: bool = False,
 ) -> Any:
     """Declares a field of a `Config` class as a `Setting`. A `secret` value does not appear in the `repr`."""
-    return dataclasses.field(repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias)})
+    return dataclasses.field(
+        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret)}
+    )
 
 
 # Maps "producer", "topic" and the other kinds to their classes.

@@ -105,7 +105,7 @@ class TopicConfig(Config, kind="topic"):
     )
     compression_type: str = setting(
         "producer",
-        one_of("producer", "none", "lz4", "zstd"),
+        one_of("producer", "none", "lz4", "zstd", synonyms={"uncompressed": "none"}),
         "Compression codec of stored batches. `producer` keeps the codec that the producer chose.",
     )
     message_timestamp_type: str = setting(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rayqueue.coordination.metadata import ActorKey, ClusterState
-from rayqueue.errors import InvalidReplicationFactor
+from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
 from rayqueue.protocol.controller import DrainReason
 
 # If `port` is set, broker i listens on port + i. The other processes add these offsets.
@@ -107,6 +107,25 @@ class ReplicaPlacer:
         slot = self._choose_slot(chosen)
         self._count(chosen, chosen, slot)
         return Assignment(chosen, slot)
+
+    def assign(self, replicas: list[int], slot: int, replication_factor: int) -> Assignment:
+        """Places one partition where the caller wants it.
+
+        Raises:
+            InvalidReplicaAssignment: The number of distinct brokers is wrong, or a broker cannot get replicas.
+        """
+        if not replicas or not len(set(replicas)) == len(replicas) == replication_factor:
+            raise InvalidReplicaAssignment(
+                f"Each partition needs {max(1, replication_factor)} distinct brokers, not {replicas}."
+            )
+        if unusable := sorted(set(replicas) - self._brokers.keys()):
+            raise InvalidReplicaAssignment(
+                f"Cannot place a replica on broker {unusable[0]}. The online brokers are {list(self._brokers)}."
+            )
+        if not 0 <= slot < self._brokers[replicas[0]].pool_size:
+            raise InvalidReplicaAssignment(f"Broker {replicas[0]} has no replica actor in slot {slot}.")
+        self._count(replicas, replicas, slot)
+        return Assignment(replicas, slot)
 
     def replace(self, replicas: list[int], broker_id: int) -> list[int]:
         """Returns `replicas` with a broker that is in service in place of `broker_id`, if there is such a broker."""

@@ -32,6 +32,7 @@ from rayqueue.coordination.placement import PORT_MAX, ReplicaPlacer
 from rayqueue.errors import (
     ConfigError,
     InvalidPartitions,
+    InvalidReplicaAssignment,
     InvalidTopic,
     RayQueueError,
     RequestTimeout,
@@ -48,6 +49,7 @@ from rayqueue.protocol.controller import (
     DeleteTopicsRequest,
     DrainReason,
     NamedError,
+    ReplicaAssignment,
     TopicSpec,
     TopicsResponse,
 )
@@ -128,6 +130,8 @@ def create_topics(state: ClusterState, request: CreateTopicsRequest, context: Co
             results.append(NamedError(spec.name))
         except RayQueueError as error:
             results.append(NamedError(spec.name, error.code, str(error)))
+    if request.validate_only:
+        return _validated(results)
     return _await_leaders(creator.records, results, creator.waits, request.timeout_ms)
 
 
@@ -188,10 +192,10 @@ class TopicCreator:
                 f"The id of topic {spec.name!r} must be {TOPIC_ID_BYTES} bytes that no other topic uses."
             )
         config, schemas = self._context.config, self._context.schemas
-        count = config.num_partitions if spec.partitions == -1 else spec.partitions
+        count, factor = topic_size(self._state, config, spec)
         _check_new_partitions(count, self._partition_count, config.max_partitions)
-        factor = self._default_factor() if spec.replication_factor == -1 else spec.replication_factor
-        self._placer.check(factor)
+        if not spec.assignments:
+            self._placer.check(factor)
         overrides = normalize_overrides(spec.configs, config.socket_request_max_bytes)
         configs = {**config.topic_defaults, **overrides}
         check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
@@ -205,27 +209,41 @@ class TopicCreator:
         _check_keys(schemas.columns(schema), typed, spec.key_column, configs)
 
         topic_id = spec.topic_id or self._context.new_topic_id()
+        partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
         self.records.append(TopicRecord(spec.name, topic_id, schema, typed, spec.key_column))
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
-        self.records += _new_partitions(self._placer, topic_id, range(count), factor)
+        self.records += partitions
         self.waits[spec.name] = partial(_leader_actors, self._state, topic_id)
         self._ids.add(topic_id)
         self._names.add(spec.name)
         self._partition_count += count
 
-    def _default_factor(self) -> int:
-        # Fenced brokers count too. Otherwise a topic created during an outage would keep fewer replicas permanently.
-        state, configured = self._state, self._context.config.default_replication_factor
-        in_service = len(state.brokers_in_service())
-        draining = sum(drain.reason is DrainReason.NODE_DRAIN for drain in state.drains.values())
-        brokers = max(in_service, min(in_service + draining, state.size))
-        return configured or max(1, min(DEFAULT_REPLICAS_MAX, brokers))
+
+def topic_size(state: ClusterState, config: BrokerConfig, spec: TopicSpec) -> tuple[int, int]:
+    """Returns the number of partitions and the replication factor of a new topic, with the defaults applied."""
+    if spec.assignments:
+        return len(spec.assignments), len(spec.assignments[0].replicas)
+    count = config.num_partitions if spec.partitions == -1 else spec.partitions
+    if spec.replication_factor != -1:
+        return count, spec.replication_factor
+    # Fenced brokers count too. Otherwise a topic created during an outage would keep fewer replicas permanently.
+    in_service = len(state.brokers_in_service())
+    draining = sum(drain.reason is DrainReason.NODE_DRAIN for drain in state.drains.values())
+    brokers = max(in_service, min(in_service + draining, state.size))
+    return count, config.default_replication_factor or max(1, min(DEFAULT_REPLICAS_MAX, brokers))
 
 
-def _new_partitions(placer: ReplicaPlacer, topic_id: bytes, numbers: range, factor: int) -> list[Record]:
+def _new_partitions(
+    placer: ReplicaPlacer, topic_id: bytes, numbers: range, factor: int, chosen: list[ReplicaAssignment] | None
+) -> list[Record]:
+    if chosen is None:
+        assignments = [placer.place(factor) for _ in numbers]
+    elif len(chosen) == len(numbers):
+        assignments = [placer.assign(one.replicas, one.slot, factor) for one in chosen]
+    else:
+        raise InvalidReplicaAssignment(f"There are {len(chosen)} assignments for {len(numbers)} new partitions.")
     records: list[Record] = []
-    for number in numbers:
-        replicas, slot = placer.place(factor)
+    for number, (replicas, slot) in zip(numbers, assignments, strict=True):
         # A fenced actor starts outside the ISR. It will not be fenced again, so nothing would remove it.
         isr = [broker_id for broker_id in replicas if placer.is_unfenced(broker_id, slot)] or list(replicas)
         records.append(PartitionRecord(topic_id, number, replicas, slot, isr, [], isr[0], 0, 0))
@@ -250,9 +268,12 @@ def create_partitions(
             )
         _check_new_partitions(request.partitions - current, state.partition_count, context.config.max_partitions)
         numbers = range(current, request.partitions)
-        records = _new_partitions(ReplicaPlacer(state), topic.topic_id, numbers, topic.replication_factor)
+        placer = ReplicaPlacer(state)
+        records = _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, request.assignments)
     except RayQueueError as error:
         return _failed(request.name, error)
+    if request.validate_only:
+        return _validated([NamedError(topic.name)])
     waits = {topic.name: partial(_leader_actors, state, topic.topic_id, first=current)}
     return _await_leaders(records, [NamedError(topic.name)], waits, request.timeout_ms)
 
@@ -265,6 +286,8 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
     for name in request.names:
         try:
             topic = _find_topic(state, name)
+            if request.topic_ids.get(name, topic.topic_id) != topic.topic_id:
+                raise UnknownTopicOrPartition(f"Topic {name!r} has been deleted and created again.")
             if name in INTERNAL_TOPICS:
                 raise InvalidTopic(f"Cannot delete the internal topic {name!r}, which stores all group offsets.")
             if name in waits:
@@ -300,6 +323,8 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
         _check_keys(context.schemas.columns(topic.schema), topic.typed, topic.key_column, configs)
     except RayQueueError as error:
         return _failed(request.name, error)
+    if request.validate_only:
+        return _validated([NamedError(topic.name)])
     changed = [name for name in sorted(changes) if overrides.get(name) != topic.overrides.get(name)]
     records: list[Record] = [ConfigRecord(topic.topic_id, name, overrides.get(name)) for name in changed]
     if MIN_INSYNC_REPLICAS in changed:
@@ -322,6 +347,10 @@ def _find_topic(state: ClusterState, name: str) -> Topic:
 
 def _failed(name: str, error: RayQueueError) -> ControllerResult:
     return ControllerResult([], TopicsResponse(-1, [NamedError(name, error.code, str(error))]))
+
+
+def _validated(results: list[NamedError]) -> ControllerResult:
+    return ControllerResult([], TopicsResponse(-1, results))
 
 
 def _unchanged(state: ClusterState, topic: Topic, timeout_ms: int) -> ControllerResult:

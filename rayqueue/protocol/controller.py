@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -149,6 +149,13 @@ class ChangeResponse(msgspec.Struct, array_like=True):
 MAX_SCHEMA_BYTES = 256 * 1024
 
 
+class ReplicaAssignment(msgspec.Struct, array_like=True):
+    """The brokers that the caller chose for a new partition, with the preferred leader first, and its slot on them."""
+
+    replicas: Annotated[list[int], _AT_MOST_100]
+    slot: int = 0
+
+
 class TopicSpec(msgspec.Struct, array_like=True):
     """A topic to create.
 
@@ -157,6 +164,7 @@ class TopicSpec(msgspec.Struct, array_like=True):
         replication_factor: The number of replicas, or -1 for the default.
         schema: The user's Arrow schema in IPC format, or b"" for an untyped topic.
         topic_id: 16 random bytes, which make a retry idempotent. If it is empty, the controller chooses the id.
+        assignments: The replicas of each partition, instead of `partitions` and `replication_factor`.
     """
 
     name: Name
@@ -166,13 +174,15 @@ class TopicSpec(msgspec.Struct, array_like=True):
     schema: bytes
     key_column: Name
     topic_id: TopicId = b""
+    assignments: LongList[ReplicaAssignment] = []
 
 
 class CreateTopicsRequest(msgspec.Struct, array_like=True):
-    """Creates topics. Each succeeds or fails independently."""
+    """Creates topics. Each succeeds or fails independently. With `validate_only`, nothing changes."""
 
     topics: ShortList[TopicSpec]
     timeout_ms: int = 30_000
+    validate_only: bool = False
 
 
 class NamedError(msgspec.Struct, array_like=True):
@@ -196,18 +206,29 @@ class CreateGroupsTopic(msgspec.Struct, array_like=True):
 
 
 class DeleteTopicsRequest(msgspec.Struct, array_like=True):
-    """Deletes topics. Each succeeds or fails independently."""
+    """Deletes topics. Each succeeds or fails independently.
+
+    Attributes:
+        topic_ids: The ids that some of the topics must have, by name. A topic with another id counts as unknown.
+    """
 
     names: ShortList[Name]
     timeout_ms: int = 30_000
+    topic_ids: Annotated[dict[Name, TopicId], msgspec.Meta(max_length=MAX_SHORT_LIST)] = {}
 
 
 class CreatePartitionsRequest(msgspec.Struct, array_like=True):
-    """Increases the total number of partitions of a topic to `partitions`."""
+    """Increases the total number of partitions of a topic to `partitions`.
+
+    Attributes:
+        assignments: The replicas of each new partition, or `None` to let the controller choose them.
+    """
 
     name: Name
     partitions: int
     timeout_ms: int = 30_000
+    validate_only: bool = False
+    assignments: LongList[ReplicaAssignment] | None = None
 
 
 class AlterConfigRequest(msgspec.Struct, array_like=True):
@@ -216,6 +237,7 @@ class AlterConfigRequest(msgspec.Struct, array_like=True):
     name: Name
     configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
     timeout_ms: int = 30_000
+    validate_only: bool = False
 
 
 # --- Partitions ---

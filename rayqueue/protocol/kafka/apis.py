@@ -26,6 +26,11 @@ def broker_of(node: int) -> int:
     return node % NODE_IDS_PER_SLOT
 
 
+def slot_of(node: int) -> int:
+    """Returns the slot of the replica actor that is a Kafka node."""
+    return node // NODE_IDS_PER_SLOT
+
+
 class KafkaApi(NamedTuple):
     """One of Kafka's APIs, with the range of versions that rayqueue supports."""
 
@@ -66,6 +71,17 @@ DESCRIBE_LOG_DIRS = _supported(35, "DescribeLogDirs", 1, 3)
 # Consumer groups
 
 # Administration
+CREATE_TOPICS = _supported(19, "CreateTopics", 2, 7)
+DELETE_TOPICS = _supported(20, "DeleteTopics", 1, 6)
+CREATE_PARTITIONS = _supported(37, "CreatePartitions", 0, 3)
+DESCRIBE_TOPIC_PARTITIONS = _supported(75, "DescribeTopicPartitions", 0, 0)
+LIST_CONFIG_RESOURCES = _supported(74, "ListConfigResources", 1, 1)
+DESCRIBE_CONFIGS = _supported(32, "DescribeConfigs", 1, 4)
+ALTER_CONFIGS = _supported(33, "AlterConfigs", 0, 2)
+INCREMENTAL_ALTER_CONFIGS = _supported(44, "IncrementalAlterConfigs", 0, 1)
+ELECT_LEADERS = _supported(43, "ElectLeaders", 0, 2)
+ALTER_PARTITION_REASSIGNMENTS = _supported(45, "AlterPartitionReassignments", 0, 1)
+LIST_PARTITION_REASSIGNMENTS = _supported(46, "ListPartitionReassignments", 0, 0)
 
 
 class ErrorCode(enum.IntEnum):
@@ -76,6 +92,9 @@ class ErrorCode(enum.IntEnum):
     UNSUPPORTED_SASL_MECHANISM = 33
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     FETCH_SESSION_ID_NOT_FOUND = 70
+    PREFERRED_LEADER_NOT_AVAILABLE = 80
+    ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
+    ELECTION_NOT_NEEDED = 84
     UNSUPPORTED_ENDPOINT_TYPE = 115
 
 
