@@ -309,7 +309,7 @@ class Actor(ABC, Generic[Options]):
         self._status = "starting", None
         return acquired.path
 
-    async def listen(self, name: str, configured_port: int) -> None:
+    async def listen(self, name: str, configured_port: int, preferred_port: int = 0) -> None:
         """Starts the listener, on the same port as in the previous run so that addresses stay valid.
 
         The caller must hold the actor's lock.
@@ -317,14 +317,15 @@ class Actor(ABC, Generic[Options]):
         Args:
             name: The name of the file in `ports/` that stores the port.
             configured_port: The port from the settings, or 0. The actor waits for this port indefinitely.
+            preferred_port: The port for the first run, or 0. If it is in use, the actor takes a free port immediately.
         """
         await self.retry(lambda: self.run_blocking(self._tls.load))
-        await self.retry(lambda: self._listen(self.options.directory / "ports" / name, configured_port))
+        await self.retry(lambda: self._listen(self.options.directory / "ports" / name, configured_port, preferred_port))
 
-    async def _listen(self, port_file: Path, configured_port: int) -> None:
+    async def _listen(self, port_file: Path, configured_port: int, preferred_port: int) -> None:
         host = self.options.listen_host
         stored_port = await self.run_blocking(read_port, port_file)
-        port = configured_port or stored_port
+        port = configured_port or stored_port or preferred_port
         deadline = self.loop.time() + PORT_WAIT_S
         while True:
             try:
@@ -335,6 +336,10 @@ class Actor(ABC, Generic[Options]):
                     raise StorageError(
                         f"Failed to listen on {host}:{port}: {error}. Set listen.host to an address of this node."
                     ) from error
+            if port and not (configured_port or stored_port):
+                log.info("Port %d is in use, so the %s takes another port", port, self._name)
+                port = 0
+                continue
             self.set_waiting(StorageError(f"Port {port} on {host} is in use by another program."))
             await asyncio.sleep(PORT_RETRY_S)
             if not configured_port and self.loop.time() >= deadline:

@@ -81,7 +81,7 @@ class Broker(BrokerActor):
         options = self.options
         await self.acquire_lock([options.broker_lock])
         identity = await self.retry(lambda: self.run_blocking(self._load_identity))
-        await self.listen("broker", options.port)
+        await self.listen("broker", options.port, 0 if options.broker_id else options.preferred_port)
         request = rpc.RegisterBroker(
             options.broker_id,
             identity.directory_id,

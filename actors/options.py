@@ -43,6 +43,7 @@ class ActorOptions:
         log_level: The name of a `logging` level.
         python_path: The directory that contains rayqueue, or "" if Ray's workers can import it without help.
         workers_are_niced: Whether Ray gives its workers on this node a low CPU priority by default.
+        preferred_port: The port that broker 0 tries first if it has neither a configured nor a stored port, or 0.
     """
 
     name: str
@@ -58,6 +59,7 @@ class ActorOptions:
     log_level: str = "INFO"
     python_path: str = ""
     workers_are_niced: bool = False
+    preferred_port: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

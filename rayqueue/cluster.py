@@ -283,6 +283,7 @@ def start(
     *,
     node_selector: Mapping[str, str] | None = None,
     stay: bool = False,
+    preferred_port: int = 0,
 ) -> Cluster:
     """Starts a cluster and waits until it is ready. If the cluster is already running, starts any missing processes.
 
@@ -304,6 +305,8 @@ def start(
             `"!value"`, `"in(a,b)"` or `"!in(a,b)"`. Unless `brokers` is given, every matching node gets a broker,
             including nodes that join later.
         stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
+        preferred_port: The port that the first broker of a new cluster uses if it is free, such as 9092. With 0, or if
+            it is in use, the broker picks a free port. The broker setting `port` takes precedence.
 
     Raises:
         ConfigError: A setting is invalid, no node matches the selector, a node lacks this version of rayqueue, the
@@ -316,6 +319,8 @@ def start(
     ray_actors.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
         raise ConfigError(f"brokers must be a positive integer, or None for the default, not {brokers!r}.")
+    if type(preferred_port) is not int or not (preferred_port == 0 or 1024 <= preferred_port <= 65_535):
+        raise ConfigError(f"preferred_port must be 0 or a port from 1024 to 65535, not {preferred_port!r}.")
     parsed = None if config is None else BrokerConfig.parse(config)
     if parsed is not None:
         check_cluster_config(parsed)
@@ -325,7 +330,8 @@ def start(
     started_ray = ray_session.attach_or_start(stay)
     try:
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
-        overview = lifecycle.start_cluster(lifecycle.StartRequest(name, brokers, directory, parsed, selector, level))
+        request = lifecycle.StartRequest(name, brokers, directory, parsed, selector, level, preferred_port)
+        overview = lifecycle.start_cluster(request)
     except BaseException:
         if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
             ray_session.stop_if_started()

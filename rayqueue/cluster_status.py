@@ -32,6 +32,7 @@ class ProcessStatus:
         coordinator_id: The id of a coordinator, or -1.
         standing: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
         drain: For a broker that is out of service, `"removing"`, `"draining"` or `"lost"`. Otherwise `""`.
+        kafka_node_id: For a replica actor, the id by which Kafka clients know it. Otherwise -1.
     """
 
     role: str
@@ -48,6 +49,7 @@ class ProcessStatus:
     coordinator_id: int = -1
     standing: str = ""
     drain: str = ""
+    kafka_node_id: int = -1
 
 
 @dataclass(frozen=True)
@@ -319,12 +321,13 @@ class ClusterStatus:
     def _process_details(self) -> list[str]:
         rows = [(*_process_row(p), p.pid or "-", _utc(p.started_ms)) for p in self.processes]
         lines = _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "PID", "STARTED"), rows)
-        for heading, paths in (
+        for heading, values in (
+            ("Kafka node ids", [(p, str(p.kafka_node_id)) for p in self.processes if p.kafka_node_id >= 0]),
             ("Directories", [(p, p.data_dir) for p in self.processes if p.data_dir]),
             ("Log files", [(p, p.log_file) for p in self.processes if p.log_file]),
         ):
-            if paths:
-                lines += ["", f"{heading}:", *(f"  {_process_name(p):<20}{path}" for p, path in paths)]
+            if values:
+                lines += ["", f"{heading}:", *(f"  {_process_name(p):<19} {value}" for p, value in values)]
         return lines
 
     def _topic_summary(self) -> list[str]:

@@ -129,6 +129,7 @@ class StartRequest:
     config: BrokerConfig | None
     node_selector: dict[str, str] | None
     log_level: str
+    preferred_port: int = 0
 
 
 def resolve_data_dir(data_dir: str) -> str:
@@ -247,6 +248,7 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
             member_token=member_token,
             log_level=request.log_level,
             python_path=python_path,
+            preferred_port=request.preferred_port,
             coordinator_id=coordinator_id,
             requested_data_dir=data_dir,
             brokers=request.brokers,

@@ -316,6 +316,7 @@ class RayPlacer:
             member_token=own.member_token,
             log_level=own.log_level,
             python_path=own.python_path,
+            preferred_port=own.preferred_port,
             broker_id=broker_id,
             zone=node.zone,
             coordinators=tuple(address for _, address in sorted(view.addresses.items())),

@@ -29,6 +29,7 @@ from rayqueue.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.kafka import apis
 
 OVERVIEW_TIMEOUT_S = 5.0
 
@@ -133,10 +134,12 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
 def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, drain: str) -> ProcessStatus:
     is_coordinator = name.role == "coordinator"
     is_idle_standby = is_standby and report.state == "waiting"  # Waiting for a slot is its normal state.
+    role = "standby" if is_standby else name.role
+    slot = report.slot if report.slot >= 0 or is_standby else name.number
     return ProcessStatus(
-        role="standby" if is_standby else name.role,
+        role=role,
         broker_id=-1 if is_coordinator else name.member_id,
-        slot=report.slot if report.slot >= 0 or is_standby else name.number,
+        slot=slot,
         state="running" if is_idle_standby else report.state,
         problem="" if is_idle_standby else report.problem,
         endpoint=format_address(report.host, report.port) if report.port else "",
@@ -148,6 +151,7 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, 
         coordinator_id=name.member_id if is_coordinator else -1,
         standing=report.quorum_role,
         drain=drain,
+        kafka_node_id=apis.node_id(name.member_id, slot) if role == "replica" else apis.NO_NODE,
     )
 
 

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from rayqueue.cluster import Cluster
     from rayqueue.cluster_status import ClusterStatus, TopicStatus
 
+KAFKA_PORT = 9092
 OVERVIEW_TIMEOUT_S = 5.0
 MAX_PARTITION_ERRORS = 5
 
@@ -109,6 +110,9 @@ def start(
     locally. If the data directory contains a cluster, its topics and records are restored. If the cluster is already
     running, only its missing processes are started.
 
+    The first broker of a new cluster listens on port 9092 if that port is free. Kafka clients can use the same address
+    as rayqueue's own clients.
+
     Examples:
 
     \b
@@ -122,7 +126,15 @@ def start(
         from rayqueue import cluster as api
 
         # Also with --block, Ray must run as its own process. Otherwise `ray.init()` in other programs does not find it.
-        running = api.start(cluster, brokers, data_dir, config or None, node_selector=node_selector or None, stay=True)
+        running = api.start(
+            cluster,
+            brokers,
+            data_dir,
+            config or None,
+            node_selector=node_selector or None,
+            stay=True,
+            preferred_port=KAFKA_PORT,
+        )
     if not block:
         _print_started(running, as_json)
         return
@@ -146,8 +158,10 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
     output.write(f"Cluster {cluster.name} is running.")
     output.write(f"  Bootstrap servers  {cluster.bootstrap_servers}")
     output.write(f"  Data directory     {cluster.data_dir}")
+    output.write("Kafka clients can connect with the same bootstrap servers.")
     if cluster.token:
-        output.write("Clients in the Ray cluster connect automatically. For other clients, set:")
+        output.write("They need SASL/PLAIN, with any user name and the token below as the password.")
+        output.write("rayqueue's clients in the Ray cluster connect automatically. For those outside it, set:")
         output.write(f"  export RAYQUEUE_BOOTSTRAP={shlex.quote(cluster.bootstrap_servers)}")
         output.write(f"  export RAYQUEUE_TOKEN={shlex.quote(cluster.token)}")
 

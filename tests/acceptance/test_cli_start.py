@@ -62,11 +62,15 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     user.json("topic", "create", "events")
     user.run(sys.executable, "-c", PROGRAM)
     assert max(map(len, user.run(*COMMAND, "status").stdout.replace(str(data_dir), "").splitlines())) <= 100
+    status = user.json("status")
+    node_ids = {p["kafka_node_id"]: p["slot"] for p in status["processes"] if p["role"] == "replica"}
+    assert node_ids[0] == 0 and all(node_id == 10_000 * slot for node_id, slot in node_ids.items())
     assert user.json("doctor")["healthy"]
     assert not user.json("shutdown", "--name", "other")["stopped"]
 
     advice = shlex.split(user.run(*COMMAND, "shutdown").stdout.splitlines()[-1])
     assert advice[:2] == ["rayqueue", "start"]
-    assert user.json(*advice[1:])["data_dir"] == str(data_dir)
+    restarted = user.json(*advice[1:])
+    assert (restarted["data_dir"], restarted["bootstrap_servers"]) == (str(data_dir), status["bootstrap_servers"])
     assert user.json("topic", "consume", "events", "-e")["value"] == "hello"
     assert user.json("topic", "describe", "events")["configs"]["retention.ms"]["value"] == str(30 * 86_400_000)

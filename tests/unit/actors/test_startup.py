@@ -254,6 +254,19 @@ def test_actor_waits_for_a_configured_port(servers: Servers, monkeypatch):
     assert wait_for_state(broker, "running").port == port
 
 
+def test_first_broker_takes_the_preferred_port_only_if_it_is_free_on_its_first_start(servers: Servers, tmp_path):
+    coordinator = servers.active_coordinator()
+    with socket.create_server((HOST, 0)) as occupant:
+        port = occupant.getsockname()[1]
+        first = servers.running_broker(coordinator, preferred_port=port)
+    first.stop()
+    assert servers.running_broker(coordinator, preferred_port=port).port == first.port != port
+    assert servers.running_broker(coordinator, broker_id=1, preferred_port=port).port != port
+
+    other_cluster = servers.active_coordinator(data_dir=str(tmp_path / "other"))
+    assert servers.running_broker(other_cluster, data_dir=str(tmp_path / "other"), preferred_port=port).port == port
+
+
 def test_listen_host_of_another_machine_is_reported(servers: Servers):
     assert wait_for_state(servers.coordinator(listen_host="192.0.2.1"), "failed").error == errors.StorageError.code
 
