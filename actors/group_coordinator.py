@@ -28,6 +28,7 @@ from rayqueue.groups.records import ShardOwner
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
+from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
 from rayqueue.validation import validate
 
@@ -51,6 +52,9 @@ def coordinator_config(config: BrokerConfig) -> GroupCoordinatorConfig:
     max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
     return GroupCoordinatorConfig(
         disconnect_grace_ms=config.group_disconnect_grace_ms,
+        initial_rebalance_delay_ms=config.group_initial_rebalance_delay_ms,
+        kafka_session_timeout_ms=config.group_consumer_session_timeout_ms,
+        kafka_heartbeat_interval_ms=config.group_consumer_heartbeat_interval_ms,
         offsets_retention_ms=config.offsets_retention_minutes * 60_000,
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
@@ -76,6 +80,12 @@ class GroupCoordinator(BrokerActor):
         self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
         self.server.register(rpc.DELETE_GROUP, self._handle_group_request)
         self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
+        self.server.register(kafka_groups.JOIN_GROUP, self._handle_group_request)
+        self.server.register(kafka_groups.SYNC_GROUP, self._handle_group_request)
+        self.server.register(kafka_groups.CLASSIC_HEARTBEAT, self._handle_group_request)
+        self.server.register(kafka_groups.LEAVE_GROUP, self._handle_group_request)
+        self.server.register(kafka_groups.KAFKA_HEARTBEAT, self._handle_group_request)
+        self.server.register(kafka_groups.KAFKA_COMMIT, self._handle_group_request)
         self.start()
 
     async def run(self) -> None:
@@ -224,7 +234,8 @@ class Shard:
     """Drives the state machine of one shard. While the broker leads the shard, a task loads and appends to its log.
 
     The `call` of each request is a function that receives the response. A request waits at most `LOAD_WAIT_S` for the
-    load, and then for at most two appends, each of which has a deadline.
+    load, and then for at most two appends, each of which has a deadline. The requests of a classic group's rebalance
+    also wait for the other members, up to the group's rebalance timeout.
 
     Args:
         actor: The group coordinator.

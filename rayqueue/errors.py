@@ -226,6 +226,36 @@ class GroupMaxSizeReached(RayQueueError):
     code = 81
 
 
+class InconsistentGroupProtocol(RayQueueError):
+    """The group's members use another protocol. For example, a `Consumer` cannot join Kafka's classic consumers."""
+
+    code = 23
+
+
+class IllegalGeneration(RayQueueError):
+    """The request of a classic group member has an outdated generation. Only Kafka clients receive this error."""
+
+    code = 22
+
+
+class RebalanceInProgress(RayQueueError):
+    """A classic group is rebalancing, so its member must join again. Only Kafka clients receive this error."""
+
+    code = 27
+
+
+class InvalidSessionTimeout(RayQueueError, ValueError):
+    """The session timeout of a classic group member is not positive. Only Kafka clients receive this error."""
+
+    code = 26
+
+
+class UnreleasedInstance(RayQueueError):
+    """A running member has the same `group.instance.id` (KIP-848). Only Kafka clients receive this error."""
+
+    code = 111
+
+
 class GroupNotFound(RayQueueError):
     """The group does not exist. A group is created when a consumer joins it or commits an offset."""
 

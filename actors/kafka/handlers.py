@@ -6,6 +6,7 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.cluster_service import ClusterService
 from rayqueue.actors.kafka.admin_apis import AdminApis
 from rayqueue.actors.kafka.fetch import FetchApi
+from rayqueue.actors.kafka.group_apis import GroupApis
 from rayqueue.actors.kafka.log_apis import LogApis
 from rayqueue.actors.kafka.metadata_apis import MetadataApis
 from rayqueue.actors.kafka.partitions import LocalPartitions
@@ -25,6 +26,7 @@ def serve_kafka_clients(actor: BrokerActor, cluster: ClusterService, manager: Re
     server = KafkaServer(actor)
     MetadataApis(server, cluster)
     AdminApis(server)
+    GroupApis(server)
     if manager is not None:
         partitions = LocalPartitions(manager, actor.metadata)
         ProduceApi(server, partitions)

@@ -25,7 +25,10 @@ def group_commands() -> None:
 @json_option
 @connection_options
 def list_groups(as_json: bool, connection: Connection) -> None:
-    """List consumer groups with their state, member count and lag.
+    """List consumer groups with their type, state, member count and lag.
+
+    The type is "consumer" for rayqueue's consumers and for Kafka clients with group.protocol=consumer, and "classic"
+    for other Kafka clients.
 
     The lag is the number of records that the group has not committed yet. It is shown as "-" while a partition leader
     is unavailable.
@@ -47,8 +50,8 @@ def list_groups(as_json: bool, connection: Connection) -> None:
     elif not groups:
         output.info("There are no consumer groups. Create one with 'rayqueue topic consume TOPIC -g GROUP'.")
     else:
-        rows = [(group["group"], group["state"], group["members"], group["lag"]) for group in groups]
-        output.table(("GROUP", "STATE", "MEMBERS", "LAG"), rows, right=("MEMBERS", "LAG"))
+        rows = [(g["group"], g["type"] or None, g["state"], g["members"], g["lag"]) for g in groups]
+        output.table(("GROUP", "TYPE", "STATE", "MEMBERS", "LAG"), rows, right=("MEMBERS", "LAG"))
 
 
 @group_commands.command()
@@ -81,7 +84,9 @@ def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> N
 def _print_group(group: GroupDescription) -> None:
     lag = "unknown" if group.lag is None else f"{group.lag:,}"
     output.write(f"Group {group.group}: {group.state}, {output.count_text(len(group.members), 'member')}, lag {lag}")
-    output.write(f"Epoch {group.epoch}, assignor {group.assignor or 'none'}, coordinator on broker {group.coordinator}")
+    is_classic = group.type == "classic"
+    epoch = f"Classic {group.protocol} group, generation {group.epoch}" if is_classic else f"Epoch {group.epoch}"
+    output.write(f"{epoch}, assignor {group.assignor or 'none'}, coordinator on broker {group.coordinator}")
     if group.members:
         output.write("")
         columns = ("MEMBER", "INSTANCE", "CLIENT", "HOST", "EPOCH", "HEARTBEAT", "ASSIGNED", "REVOKING", "PENDING")

@@ -317,7 +317,11 @@ class AdminCore:
             for shard in shards
         )
         responses = await self._bounded(self._scheduler.gather(calls))
-        groups = [GroupSummary(g.group_id, g.state, g.members) for response in responses for g in response.groups]
+        groups = [
+            GroupSummary(g.group_id, g.state, g.members, g.group_type, g.protocol_type)
+            for response in responses
+            for g in response.groups
+        ]
         return sorted(groups, key=lambda summary: summary.group)
 
     async def describe_group(self, group: str) -> GroupDescription:

@@ -293,13 +293,19 @@ class GroupSummary:
     Attributes:
         group: The group id.
         state: `"Stable"`, `"Empty"` if the group has no members, or `"Assigning"` or `"Reconciling"` during a
-            rebalance.
+            rebalance. The rebalance of a classic group has the states `"PreparingRebalance"` and
+            `"CompletingRebalance"`.
         members: The number of members.
+        type: `"consumer"` for rayqueue's consumers and for Kafka clients with `group.protocol=consumer` (KIP-848),
+            `"classic"` for other Kafka clients, or `""` if the group has never had members.
+        protocol: The kind of the members, such as `"consumer"` or `"connect"`, or `""` if there never were any.
     """
 
     group: str
     state: str
     members: int
+    type: str = "consumer"
+    protocol: str = "consumer"
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -316,8 +322,9 @@ class GroupMember:
         client_id: The member's `client.id`.
         host: The host that the member runs on.
         epoch: The member epoch. It is behind the group epoch while the member has partitions to give up (KIP-848).
+            In a classic group, it is the generation.
         topics: The topics that the member is subscribed to.
-        assignment: The partitions that the member may read now.
+        assignment: The partitions that the member may read now. A classic group shows none during a rebalance.
         revoking: The partitions that the member has been asked to give up.
         target: The partitions that the member will have after the rebalance.
         heard_s: The time since the member's last heartbeat, in seconds.
@@ -385,11 +392,14 @@ class GroupDescription:
     Attributes:
         group: The group id.
         state: The same as `GroupSummary.state`.
-        epoch: The group epoch, which increases when the members or the partitions change.
-        assignor: `"uniform"` or `"range"`.
+        epoch: The group epoch, which increases when the members or the partitions change. For a classic group, it is
+            the generation.
+        assignor: `"uniform"` or `"range"`, or the assignor that the members of a classic group have agreed on.
         coordinator: The id of the broker whose group coordinator manages the group.
         members: The current members.
         offsets: One entry for every partition of the topics that the group subscribes to or has committed offsets in.
+        type: The same as `GroupSummary.type`.
+        protocol: The same as `GroupSummary.protocol`.
     """
 
     group: str
@@ -399,6 +409,8 @@ class GroupDescription:
     coordinator: int
     members: list[GroupMember]
     offsets: list[GroupOffset]
+    type: str = "consumer"
+    protocol: str = "consumer"
 
     @property
     def lag(self) -> int | None:
@@ -418,7 +430,8 @@ class GroupDescription:
             for member in self.members
         ]
         offsets = [offset.to_dict() for offset in self.offsets]
-        head = {name: getattr(self, name) for name in ("group", "state", "epoch", "assignor", "coordinator", "lag")}
+        names = "group", "type", "protocol", "state", "epoch", "assignor", "coordinator", "lag"
+        head = {name: getattr(self, name) for name in names}
         return {**head, "members": members, "offsets": offsets}
 
     def __repr__(self) -> str:
@@ -602,7 +615,15 @@ def describe_group(group: DescribeGroupResponse, topics: list[TopicInfo], logs: 
                 offsets.append(replace(offset, start=log.log_start, end=log.high_watermark))
     members = [_describe_member(member) for member in group.members]
     return GroupDescription(
-        group.group_id, group.state, group.group_epoch, group.assignor, group.coordinator, members, offsets
+        group.group_id,
+        group.state,
+        group.group_epoch,
+        group.assignor,
+        group.coordinator,
+        members,
+        offsets,
+        group.group_type,
+        group.protocol_type,
     )
 
 

@@ -204,6 +204,24 @@ class BrokerConfig(Config, kind="broker"):
         "disconnected but still running may keep reading until its `session.timeout.ms`, so two members can process "
         "the same records. With -1, the group waits for the session timeout, which prevents this.",
     )
+    group_initial_rebalance_delay_ms: int = setting(
+        100,
+        milliseconds(0),
+        "Time for which an empty classic group of Kafka clients waits for another member before its first rebalance, "
+        "in milliseconds. A longer delay saves rebalances when many consumers start together.",
+    )
+    group_consumer_session_timeout_ms: int = setting(
+        45_000,
+        milliseconds(1),
+        "Time without a heartbeat after which a Kafka client with `group.protocol=consumer` is removed from its "
+        "group, in milliseconds. Other consumers set their own `session.timeout.ms`.",
+    )
+    group_consumer_heartbeat_interval_ms: int = setting(
+        1_000,
+        milliseconds(1),
+        "Interval between the heartbeats of a Kafka client with `group.protocol=consumer`, in milliseconds. The client "
+        "learns of a rebalance with its next heartbeat. The interval is at most a third of the session timeout.",
+    )
     log_cleaner_dedupe_buffer_size: int = setting(
         128 << 20,
         byte_size(1 << 20),

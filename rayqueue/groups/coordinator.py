@@ -13,21 +13,23 @@ A request handler returns records, and only the replay of records changes the st
 reads and errors too, because a coordinator that has lost the shard without noticing would answer them from outdated
 state. If there is nothing else to append, the shard appends a barrier record.
 
-A member is removed when one of these timeouts expires:
+A member of a consumer group (KIP-848) is removed when one of these timeouts expires:
 
 * Its `session_timeout_ms`, without a heartbeat.
 * `disconnect_grace_ms`, without a new stream after its stream has closed. This does not apply to static members.
 * `recovery_grace_ms`, without a stream after the shard was loaded. This does not apply to static members either.
 * Its `rebalance_timeout_ms`, without releasing its revoked partitions.
+
+Kafka clients have no streams, so only the first and the last timeout apply to them. `classic_group` describes the
+timeouts of classic groups.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
-from itertools import count
 from typing import Any
 
 from rayqueue.errors import (
@@ -40,14 +42,16 @@ from rayqueue.errors import (
     StaleMemberEpoch,
     UnknownMember,
 )
-from rayqueue.groups import offsets
+from rayqueue.groups import consumer_protocol, offsets
 from rayqueue.groups.assignors import Topics
+from rayqueue.groups.classic_group import STABLE, ClassicGroup, ShardContext
 from rayqueue.groups.group import ConsumerGroup, ShardState, fenced_instance_error
 from rayqueue.groups.records import (
     BARRIER,
     CurrentAssignmentKey,
     EncodedRecord,
     GroupKey,
+    KafkaSubscription,
     MemberMetadata,
     Record,
     by_topic,
@@ -55,6 +59,7 @@ from rayqueue.groups.records import (
     encode_record,
     encoded_size,
 )
+from rayqueue.groups.timers import TimerKey, Timers
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
@@ -72,7 +77,17 @@ from rayqueue.protocol.groups import (
     ListGroupsResponse,
     MemberDescription,
     OffsetCommitRequest,
+    OffsetCommitResponse,
     OffsetFetchRequest,
+)
+from rayqueue.protocol.kafka_groups import (
+    ClassicHeartbeatRequest,
+    JoinGroupRequest,
+    KafkaCommitRequest,
+    KafkaHeartbeatRequest,
+    KafkaHeartbeatResponse,
+    LeaveGroupRequest,
+    SyncGroupRequest,
 )
 
 NO_EPOCH = -1
@@ -92,6 +107,10 @@ class GroupCoordinatorConfig:
         pause_threshold_ms: A deadline that is noticed this late shows that the coordinator was paused.
         assignment_interval_ms: The minimum time between two target assignments of a group, so that members that join
             together are assigned together.
+        initial_rebalance_delay_ms: The time for which an empty classic group waits for another new member.
+        kafka_session_timeout_ms: The session timeout of Kafka clients that use KIP-848.
+        kafka_heartbeat_interval_ms: Their heartbeat interval, unless a third of their session is shorter.
+        kafka_reconciling_interval_ms: Their heartbeat interval while they wait for partitions, if that is shorter.
         revocation_warning_ms: A member without a rebalance timeout causes a warning if a revocation takes this long.
         offsets_retention_ms: The time for which unused offsets are kept.
         retention_check_interval_ms: The interval between checks for expired offsets and empty groups.
@@ -108,6 +127,10 @@ class GroupCoordinatorConfig:
     recovery_grace_ms: int = 10_000
     pause_threshold_ms: int = 1_000
     assignment_interval_ms: int = 200
+    initial_rebalance_delay_ms: int = 100
+    kafka_session_timeout_ms: int = 45_000
+    kafka_heartbeat_interval_ms: int = 1_000
+    kafka_reconciling_interval_ms: int = 100
     revocation_warning_ms: int = 60_000
     offsets_retention_ms: int = 7 * 24 * 3600 * 1000
     retention_check_interval_ms: int = 600_000
@@ -181,7 +204,7 @@ class StreamClosed:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request from `protocol.groups`. It receives exactly one `Respond`.
+    """A request from `protocol.groups` or `protocol.kafka_groups`. It receives exactly one `Respond`.
 
     Attributes:
         call: Any value by which the driver recognizes the response.
@@ -319,47 +342,6 @@ class MemberStreams:
         return self.active(member) != stream
 
 
-TimerKey = tuple[Any, ...]
-
-
-class Timers:
-    """Deadlines by key. Postponing a deadline is cheap, because the heap is only updated when the old one passes."""
-
-    def __init__(self) -> None:
-        self.deadlines: dict[TimerKey, int] = {}
-        self._heap: list[tuple[int, int, TimerKey]] = []
-        self._heap_times: dict[TimerKey, int] = {}  # The time of each key's valid heap entry. It can be early.
-        self._order = count()
-
-    def set(self, key: TimerKey, deadline_ms: int) -> None:
-        """Sets or replaces a deadline."""
-        self.deadlines[key] = deadline_ms
-        if key not in self._heap_times or deadline_ms < self._heap_times[key]:
-            self._heap_times[key] = deadline_ms
-            heappush(self._heap, (deadline_ms, next(self._order), key))
-
-    def cancel(self, key: TimerKey) -> None:
-        """Removes a deadline if it exists."""
-        self.deadlines.pop(key, None)
-
-    def next_deadline_ms(self) -> int | None:
-        """Returns a time that is not later than any deadline, or None if there is nothing to wait for."""
-        return self._heap[0][0] if self._heap else None
-
-    def pop_expired(self, now_ms: int) -> Iterator[TimerKey]:
-        """Removes and yields the expired keys. The caller may set and cancel timers while it iterates."""
-        while self._heap and self._heap[0][0] <= now_ms:
-            time_ms, _, key = heappop(self._heap)
-            if self._heap_times.get(key) != time_ms:
-                continue
-            del self._heap_times[key]
-            deadline_ms = self.deadlines.pop(key, None)
-            if deadline_ms is not None and deadline_ms > now_ms:
-                self.set(key, deadline_ms)
-            elif deadline_ms is not None:
-                yield key
-
-
 @dataclass(slots=True)
 class Session:
     """The state of a member that is not stored in the log.
@@ -398,6 +380,7 @@ class GroupCoordinatorShard:
         self._streams = MemberStreams()
         self._timers = Timers()
         self._sessions: dict[GroupMember, Session] = {}
+        self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         # The remaining attributes describe the current step.
         self._now_ms = self._wall_ms = 0
@@ -476,6 +459,9 @@ class GroupCoordinatorShard:
                     self._shorten_session(member, max(config.disconnect_grace_ms, config.recovery_grace_ms))
                 self._reassigned[member] = None
             self._refresh_target(group)
+            if group.classic.members:
+                with self._classic_group(group.group_id) as classic:
+                    classic.resume()
             topic_ids.update(partition.topic_id for partition in group.offsets)
         for topic_id in sorted(topic_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
@@ -491,6 +477,9 @@ class GroupCoordinatorShard:
         for aborted in self._deferred.abort():
             if isinstance(aborted, Respond):
                 self._effects.append(self._reject(aborted.call, aborted.response, _not_coordinator_error()))
+        for classic in self._classic_groups.values():
+            self._effects += [Respond(call, _not_coordinator_error()) for call in classic.waiting_calls]
+        self._classic_groups.clear()
 
     def _update_topics(self, topics: Topics) -> None:
         previous, previous_ids = self._topics, self._topic_names.keys()
@@ -527,13 +516,16 @@ class GroupCoordinatorShard:
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
         """Writes records whose size the client controls, or raises `error_type` if they are too large."""
+        self._check_size(records, error_type)
+        self._write(records)
+
+    def _check_size(self, records: list[Record], error_type: type[RayQueueError]) -> None:
         size = encoded_size(map(encode_record, records))
         if size > self._config.max_write_bytes:
             raise error_type(
                 f"The request would write {size} bytes to the offsets topic, but the limit is "
                 f"{self._config.max_write_bytes}. Use fewer topics or partitions in one request."
             )
-        self._write(records)
 
     def _flush(self) -> None:
         if self._records or self._deferred.needs_barrier:
@@ -556,9 +548,20 @@ class GroupCoordinatorShard:
             self._effects.append(self._reject(call, message, stale))
             return
         try:
-            self._deferred.add(Respond(call, self._heartbeat(message) if is_heartbeat else self._dispatch(message)))
+            match message:
+                case JoinGroupRequest():
+                    with self._classic_group(message.group_id) as classic:
+                        classic.join(call, message)
+                case SyncGroupRequest():
+                    with self._classic_group(message.group_id) as classic:
+                        classic.sync(call, message)
+                case _:
+                    self._respond(call, self._dispatch(message))
         except RayQueueError as error:
             self._deferred.add(self._reject(call, message, error))
+
+    def _respond(self, call: Any, response: Any) -> None:
+        self._deferred.add(Respond(call, response))
 
     def _reject(self, call: Any, message: Any, error: RayQueueError) -> Respond:
         """Returns the error response that replaces a response, or that answers a request."""
@@ -567,25 +570,30 @@ class GroupCoordinatorShard:
         return Respond(call, error)
 
     def _dispatch(self, request: Any) -> Any:
+        """Handles a request that does not wait for other members, and returns its response."""
         match request:
+            case GroupHeartbeatRequest():
+                return self._heartbeat(request)
+            case KafkaHeartbeatRequest():
+                return self._kafka_heartbeat(request)
+            case ClassicHeartbeatRequest():
+                with self._classic_group(request.group_id) as classic:
+                    classic.heartbeat(request)
+                return Empty()
+            case LeaveGroupRequest():
+                with self._classic_group(request.group_id) as classic:
+                    return classic.leave(request)
             case OffsetCommitRequest():
-                group, max_bytes = self.state.group_or_empty(request.group_id), self._config.max_metadata_bytes
-                records, response = offsets.commit_offsets(
-                    group, request, self._topics, self._topic_names, max_bytes, self._wall_ms
-                )
-                self._write_if_small(records, RecordTooLarge)
-                return response
+                group = self.state.group_or_empty(request.group_id)
+                return self._commit(group, request, offsets.check_committer(group, request, self._topic_names))
+            case KafkaCommitRequest():
+                return self._kafka_commit(request)
             case OffsetFetchRequest():
                 return offsets.fetch_offsets(self.state.group_or_empty(request.group_id), request)
             case DescribeGroupRequest():
                 return self._describe_group(self._existing_group(request.group_id))
             case ListGroupsRequest():
-                return ListGroupsResponse(
-                    [
-                        GroupListing(group_id, group.state, len(group.members), group.metadata.epoch)
-                        for group_id, group in sorted(self.state.groups.items())
-                    ]
-                )
+                return ListGroupsResponse([_listing(group) for _, group in sorted(self.state.groups.items())])
             case DeleteGroupRequest():
                 group = self._existing_group(request.group_id)
                 if request.partitions is None:
@@ -597,21 +605,75 @@ class GroupCoordinatorShard:
             case _:
                 raise ProtocolError(f"A group coordinator does not accept a {type(request).__name__}.")
 
+    @contextmanager
+    def _classic_group(self, group_id: str) -> Iterator[ClassicGroup]:
+        """Provides the state machine of a classic group, and keeps it for as long as the group has members."""
+        if group_id not in self._classic_groups:
+            context = ShardContext(
+                state=self.state,
+                timers=self._timers,
+                write=self._write,
+                check_size=self._check_size,
+                respond=self._respond,
+                now_ms=lambda: self._now_ms,
+                wall_ms=lambda: self._wall_ms,
+                initial_delay_ms=self._config.initial_rebalance_delay_ms,
+                max_group_size=self._config.max_group_size,
+            )
+            self._classic_groups[group_id] = ClassicGroup(group_id, context)
+        try:
+            yield self._classic_groups[group_id]
+        finally:
+            if not self._classic_groups[group_id].stored.members:
+                del self._classic_groups[group_id]
+
+    # Commits
+
+    def _commit(
+        self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
+    ) -> OffsetCommitResponse:
+        max_bytes = self._config.max_metadata_bytes
+        records, response = offsets.commit_offsets(
+            group, request, check_ownership, self._topics, self._topic_names, max_bytes, self._wall_ms
+        )
+        self._write_if_small(records, RecordTooLarge)
+        return response
+
+    def _kafka_commit(self, request: KafkaCommitRequest) -> OffsetCommitResponse:
+        group = self.state.group_or_empty(request.group_id)
+        if request.epoch < 0 and not group.size:
+            commit = OffsetCommitRequest(request.group_id, "", 0, request.offsets)
+            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+        commit = OffsetCommitRequest(request.group_id, request.member_id, request.epoch, request.offsets)
+        if request.member_id in group.members:
+            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+        with self._classic_group(request.group_id) as classic:
+            classic.accept_commit(request)
+        return self._commit(group, commit, None)  # The assignments are opaque, so only the generation is checked.
+
+    # Descriptions
+
     def _existing_group(self, group_id: str) -> ConsumerGroup:
         if group_id not in self.state.groups:
             raise GroupNotFound(f"Group {group_id!r} does not exist. Run `rayqueue group list` to see all groups.")
         return self.state.groups[group_id]
 
     def _describe_group(self, group: ConsumerGroup) -> DescribeGroupResponse:
+        listing, classic = _listing(group), group.classic
+        members = [self._describe_member(group, member_id) for member_id in sorted(group.members)]
+        members += [self._describe_classic_member(group, member_id) for member_id in sorted(classic.members)]
         return DescribeGroupResponse(
             group_id=group.group_id,
-            state=group.state,
-            group_epoch=group.metadata.epoch,
-            assignor=group.metadata.assignor,
+            state=listing.state,
+            group_epoch=listing.group_epoch,
+            assignor=classic.metadata.protocol if classic.metadata else group.metadata.assignor,
             coordinator=self._broker_id,
             coordinator_epoch=self.epoch,
-            members=[self._describe_member(group, member_id) for member_id in sorted(group.members)],
+            members=members,
             offsets=offsets.committed_offsets(group, sorted(group.offsets)),
+            group_type=listing.group_type,
+            protocol_type=listing.protocol_type,
+            assignment_epoch=group.metadata.assignment_epoch,
         )
 
     def _describe_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
@@ -630,6 +692,37 @@ class GroupCoordinatorShard:
             since_heartbeat_ms=self._now_ms - session.last_heartbeat_ms,
             revoking_ms=0 if session.revoking_since_ms is None else self._now_ms - session.revoking_since_ms,
             session_timeout_ms=member.session_timeout_ms,
+            regex=member.kafka.regex if member.kafka else "",
+        )
+
+    def _describe_classic_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
+        """Describes a classic member. Its assignment is known only while the group is stable."""
+        classic, metadata = group.classic, group.classic.metadata
+        assert metadata is not None
+        member, is_stable = classic.members[member_id], metadata.state == STABLE
+        assignment = classic.assignments[member_id].data if is_stable else b""
+        is_consumer = metadata.protocol_type == consumer_protocol.PROTOCOL_TYPE
+        partitions = (is_consumer and consumer_protocol.decode_assignment(assignment)) or {}
+        assigned = [
+            AssignedTopic(self._topics[name].topic_id, name, sorted(numbers))
+            for name, numbers in sorted(partitions.items())
+            if name in self._topics
+        ]
+        return MemberDescription(
+            member_id=member_id,
+            instance_id=member.instance_id,
+            host=member.host,
+            client_id=member.client_id,
+            member_epoch=metadata.generation,
+            topics=sorted(set(classic.topics_of(member_id) or ())),
+            assigned=assigned,
+            revoking=[],
+            target=assigned,
+            since_heartbeat_ms=self._now_ms - self._classic_groups[group.group_id].last_contact_ms[member_id],
+            revoking_ms=0,
+            session_timeout_ms=member.session_timeout_ms,
+            classic_metadata=member.metadata_for(metadata.protocol) if is_stable else b"",
+            classic_assignment=assignment,
         )
 
     def _with_names(self, partitions: Iterable[GroupPartition]) -> list[AssignedTopic]:
@@ -643,41 +736,73 @@ class GroupCoordinatorShard:
     # Heartbeats
 
     def _heartbeat(self, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
-        group, member_id = self.state.group_or_empty(request.group_id), request.member_id
-        if request.member_epoch == JOIN_EPOCH:
-            return self._join(group, request)
+        group_id, member_id = request.group_id, request.member_id
         if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
-            return self._leave(group, request)
-        records = group.heartbeat(request) + offsets.record_subscriptions(group, request, self._wall_ms)
+            self._leave(request)
+            interval_ms = self._config.heartbeat_interval_ms
+            return GroupHeartbeatResponse(group_id, member_id, self.epoch, request.member_epoch, interval_ms)
+        return self._heartbeat_response(self._update_member(request, None), member_id)
+
+    def _kafka_heartbeat(self, request: KafkaHeartbeatRequest) -> KafkaHeartbeatResponse:
+        config, member_id = self._config, request.member_id
+        interval_ms = min(config.kafka_heartbeat_interval_ms, max(config.kafka_session_timeout_ms // 3, 1))
+        if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
+            self._leave(request)
+            return KafkaHeartbeatResponse(request.member_epoch, interval_ms)
+        group = self.state.group_or_empty(request.group_id)
+        heartbeat, kafka = group.complete_heartbeat(request, config.kafka_session_timeout_ms)
+        group = self._update_member(heartbeat, kafka)
+        is_join = request.member_epoch == JOIN_EPOCH
+        known_epoch = group.current[member_id].member_epoch if is_join else request.member_epoch
+        self._write(group.reconcile_kafka_member(member_id, known_epoch))
+        self._rebalance(group)
+        current = group.current[member_id]
+        if group.needs_assignment or not (current.revoking or group.is_reconciled(member_id)):
+            interval_ms = min(interval_ms, config.kafka_reconciling_interval_ms)
+        response = KafkaHeartbeatResponse(current.member_epoch, interval_ms, None, kafka.regex, kafka.matches)
+        # After an error, a client sends all fields and expects the assignment.
+        is_full = request.rebalance_timeout_ms is not None and request.owned is not None
+        if is_full or request.member_epoch != current.member_epoch:
+            # Deleted topics are included. The member would not confirm their revocation if it saw no change.
+            response.assignment = sorted(current.assigned)
+        return response
+
+    def _update_member(self, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None) -> ConsumerGroup:
+        """Applies the heartbeat of a member that joins or stays, and returns its group."""
+        group = self.state.group_or_empty(request.group_id)
+        if request.member_epoch == JOIN_EPOCH:
+            return self._join(group, request, kafka)
+        records = group.heartbeat(request, kafka) + offsets.record_subscriptions(group, request, self._wall_ms)
         self._write_if_small(records, InvalidGroup)
-        self._renew_session(group, member_id)
+        self._renew_session(group, request.member_id)
         if records:
             self._rebalance(group)
-        return self._heartbeat_response(group, member_id)
+        return group
 
-    def _join(self, group: ConsumerGroup, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
+    def _join(
+        self, group: ConsumerGroup, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None
+    ) -> ConsumerGroup:
         predecessor_id = group.static_members.get(request.instance_id, request.member_id)
-        records = group.join(request, self._config.max_group_size)
+        records = group.join(request, self._config.max_group_size, kafka)
         self._write_if_small(records + offsets.record_subscriptions(group, request, self._wall_ms), InvalidGroup)
         group = self.state.groups[group.group_id]  # The records may have created it.
         self._renew_session(group, request.member_id).sent_epoch = NO_EPOCH
         if predecessor_id != request.member_id:
-            self._fence((group.group_id, predecessor_id), fenced_instance_error(request))
+            self._fence((group.group_id, predecessor_id), fenced_instance_error(group.group_id, request.instance_id))
         self._rebalance(group)
-        return self._heartbeat_response(group, request.member_id)
+        return group
 
-    def _leave(self, group: ConsumerGroup, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
-        member_id = request.member_id
+    def _leave(self, request: GroupHeartbeatRequest | KafkaHeartbeatRequest) -> None:
+        group, member_id = self.state.group_or_empty(request.group_id), request.member_id
         if member_id in group.members:
             if request.member_epoch == LEAVE_STATIC_EPOCH and group.members[member_id].instance_id:
                 self._write(group.leave_temporarily(member_id))
                 self._renew_session(group, member_id)
+                self._reconcile(group, [member_id])  # A Kafka member may be behind its target.
             else:
                 self._write(group.remove_member(member_id, self._wall_ms))
                 self._end_session((group.group_id, member_id))
             self._rebalance(group)
-        interval_ms = self._config.heartbeat_interval_ms
-        return GroupHeartbeatResponse(group.group_id, member_id, self.epoch, request.member_epoch, interval_ms)
 
     def _heartbeat_response(self, group: ConsumerGroup, member_id: str) -> GroupHeartbeatResponse:
         """Returns the member's epoch, with its assignment unless that was already sent on the active stream."""
@@ -710,8 +835,11 @@ class GroupCoordinatorShard:
                 self._write(group.reconcile(sorted(group.members), group.metadata.epoch))
         while freed := self._freed.pop(group_id, None):
             waiting = {group.target_owners[partition] for partition in freed if partition in group.target_owners}
-            if records := group.reconcile(sorted(waiting), group.metadata.epoch + 1):
-                self._write([group.bump_epoch(), *records])
+            self._reconcile(group, sorted(waiting))
+
+    def _reconcile(self, group: ConsumerGroup, member_ids: list[str]) -> None:
+        if records := group.reconcile(member_ids, group.metadata.epoch + 1):
+            self._write([group.bump_epoch(), *records])
 
     def _push_assignments(self) -> None:
         """Sends the assignments that this step has changed, and updates the rebalance timeouts."""
@@ -745,7 +873,8 @@ class GroupCoordinatorShard:
 
     def _shorten_session(self, member: GroupMember, remaining_ms: int) -> None:
         """Limits the session of a disconnected member. A static member may use its whole session to restart."""
-        if self._config.disconnect_grace_ms >= 0 and not self._sessions[member].member.instance_id:
+        metadata = self._sessions[member].member
+        if self._config.disconnect_grace_ms >= 0 and not metadata.instance_id and metadata.kafka is None:
             key = "session", member
             self._timers.set(key, min(self._timers.deadlines[key], self._now_ms + remaining_ms))
 
@@ -754,6 +883,8 @@ class GroupCoordinatorShard:
         for member, session in self._sessions.items():
             key, grace_ms = ("session", member), min(session.member.session_timeout_ms, self._config.recovery_grace_ms)
             self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + grace_ms))
+        for classic in self._classic_groups.values():
+            classic.extend_sessions(self._config.recovery_grace_ms)
 
     def _end_session(self, member: GroupMember) -> None:
         del self._sessions[member]
@@ -795,6 +926,9 @@ class GroupCoordinatorShard:
                     self._rebalance_timed_out(member)
                 case ("assignment", group_id):
                     self._rebalance(self.state.group_or_empty(group_id))
+                case ("classic", group_id, kind, member_id):
+                    with self._classic_group(group_id) as classic:
+                        classic.expire(kind, member_id)
                 case ("deleted topic", topic_id):
                     self._delete_topic_offsets(topic_id)
                 case _:
@@ -825,7 +959,7 @@ class GroupCoordinatorShard:
 
         def tombstones(group: ConsumerGroup) -> list[Record]:
             expired = offsets.expired_offsets(group, self._topics, cutoff_ms)
-            if not group.members and len(expired) == len(group.offsets):
+            if not group.size and len(expired) == len(group.offsets):
                 return offsets.delete_group(group)
             unused = offsets.expired_subscriptions(group, cutoff_ms)
             return offsets.offset_tombstones(group, expired) + offsets.subscription_tombstones(group, unused)
@@ -851,17 +985,29 @@ class GroupCoordinatorShard:
         assert not self._records and not self._reassigned and not self._freed
         assert not self._deferred.needs_barrier
         if not self.is_loaded:
-            assert self.next_deadline_ms() is None and not self._sessions
+            assert self.next_deadline_ms() is None and not self._sessions and not self._classic_groups
             return
         groups = self.state.groups
         self.state.validate()
         for group in groups.values():
             group.validate_target(self._topics)
+        assert self._classic_groups.keys() == {key for key in groups if groups[key].classic.members}
+        for classic in self._classic_groups.values():
+            classic.validate()
         assert self._next_assignment_ms.keys() <= groups.keys()
         assert self._sessions.keys() == {(key, member_id) for key in groups for member_id in groups[key].members}
         assert all(("session", member) in self._timers.deadlines for member in self._sessions)
         deadline_ms = self.next_deadline_ms()
         assert deadline_ms is not None and deadline_ms <= min(self._timers.deadlines.values())
+
+
+def _listing(group: ConsumerGroup) -> GroupListing:
+    classic = group.classic.metadata
+    if classic is not None:
+        epoch, protocol_type = classic.generation, classic.protocol_type
+    else:
+        epoch, protocol_type = group.metadata.epoch, consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
+    return GroupListing(group.group_id, group.state, group.size, epoch, group.group_type, protocol_type)
 
 
 def heartbeat_error(group_id: str, member_id: str, epoch: int, error: RayQueueError) -> GroupHeartbeatResponse:

@@ -11,12 +11,21 @@ Reconciliation moves each member toward its target assignment, so that no partit
 A member that loses nothing never pauses. Unlike in Kafka, a member can receive partitions while it is still revoking
 others. The member epoch therefore changes with every change of the assignment, and each partition records the epoch
 at which it was assigned.
+
+Kafka clients can be members too. They receive no pushes, and they report their owned partitions only after their
+assignment has changed. The coordinator would ignore such a report if it had raised the member's epoch in the meantime.
+The assignment of a Kafka member therefore changes only in its own heartbeat, after it has seen the previous assignment
+and released all revoked partitions.
+
+A group id can also be used by the classic protocol (`classic_group`), but only by one protocol at a time. The offsets
+belong to the group id, so this class also holds the records of the classic protocol.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -24,19 +33,29 @@ from msgspec.structs import replace
 from rayqueue.errors import (
     FencedInstance,
     GroupMaxSizeReached,
+    InconsistentGroupProtocol,
     InvalidGroup,
     StaleMemberEpoch,
     UnknownMember,
+    UnreleasedInstance,
     UnsupportedAssignor,
 )
+from rayqueue.groups import consumer_protocol
 from rayqueue.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.groups.records import (
     BarrierKey,
+    ClassicAssignment,
+    ClassicAssignmentKey,
+    ClassicGroupKey,
+    ClassicGroupMetadata,
+    ClassicMember,
+    ClassicMemberKey,
     CurrentAssignment,
     CurrentAssignmentKey,
     GroupKey,
     GroupMetadata,
     InitialPartitions,
+    KafkaSubscription,
     MemberKey,
     MemberMetadata,
     OffsetAndMetadata,
@@ -51,7 +70,8 @@ from rayqueue.groups.records import (
     target_record,
     unpack_epochs,
 )
-from rayqueue.protocol.groups import GroupHeartbeatRequest, GroupPartition
+from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, JOIN_EPOCH, GroupHeartbeatRequest, GroupPartition
+from rayqueue.protocol.kafka_groups import KafkaHeartbeatRequest
 
 MAX_ID_LENGTH = 249
 
@@ -70,6 +90,26 @@ class MemberAssignment(NamedTuple):
     revoking: dict[GroupPartition, int]
 
 
+@dataclass
+class ClassicState:
+    """The records of the classic protocol for one group id.
+
+    Attributes:
+        metadata: The state of the classic group, or None if the group's most recent members were not classic ones.
+        assignments: The last assignment of each member that has received one.
+    """
+
+    metadata: ClassicGroupMetadata | None = None
+    members: dict[str, ClassicMember] = field(default_factory=dict)
+    assignments: dict[str, ClassicAssignment] = field(default_factory=dict)
+
+    def topics_of(self, member_id: str) -> list[str] | None:
+        """Returns the topics to which a member subscribes, or None if it is not a consumer."""
+        if self.metadata is None or self.metadata.protocol_type != consumer_protocol.PROTOCOL_TYPE:
+            return None
+        return consumer_protocol.decode_subscription(self.members[member_id].protocols[0].metadata)
+
+
 class ConsumerGroup:
     """The state of one group.
 
@@ -81,6 +121,7 @@ class ConsumerGroup:
         target: The target assignment of each member.
         current: The current assignment of each member.
         offsets: The committed offsets.
+        classic: The state of the classic protocol. It has no members while `members` has any.
         subscriptions: The initial partitions of each topic name and pattern that the group has subscribed to.
         owners: An index of the member that owns each partition, whether it is assigned or being revoked.
         target_owners: An index of the member whose target assignment contains each partition.
@@ -94,6 +135,7 @@ class ConsumerGroup:
         self.target: dict[str, frozenset[GroupPartition]] = {}
         self.current: dict[str, MemberAssignment] = {}
         self.offsets: dict[GroupPartition, OffsetAndMetadata] = {}
+        self.classic = ClassicState()
         self.subscriptions: dict[str, InitialPartitions] = {}
         self.owners: dict[GroupPartition, str] = {}
         self.target_owners: dict[GroupPartition, str] = {}
@@ -103,7 +145,24 @@ class ConsumerGroup:
     def exists(self) -> bool:
         """Whether the log has any live record of this group."""
         tables = self.members, self.target, self.current, self.offsets, self.subscriptions
-        return self.metadata is not NO_METADATA or any(tables)
+        return self.metadata is not NO_METADATA or any(tables) or self.classic != ClassicState()
+
+    @property
+    def group_type(self) -> str:
+        """The protocol of the current or most recent members, or "" if the group has never had members."""
+        if self.classic.metadata is not None:
+            return CLASSIC_GROUP
+        return "" if self.metadata is NO_METADATA else CONSUMER_GROUP
+
+    @property
+    def size(self) -> int:
+        """The number of members, whichever protocol they use."""
+        return len(self.members) + len(self.classic.members)
+
+    @property
+    def empty_since_ms(self) -> int:
+        """The wall-clock time at which the last member of either protocol left, or 0."""
+        return (self.classic.metadata or self.metadata).empty_since_ms
 
     @property
     def needs_assignment(self) -> bool:
@@ -112,12 +171,14 @@ class ConsumerGroup:
 
     @property
     def state(self) -> str:
-        """The group state: "Empty", "Assigning", "Reconciling" or "Stable"."""
+        """The group state: "Empty", "Assigning", "Reconciling", "Stable", or the state of a classic group."""
+        if self.classic.metadata is not None:
+            return self.classic.metadata.state
         if not self.members:
             return "Empty"
         if self.needs_assignment:
             return "Assigning"
-        return "Stable" if all(map(self._is_reconciled, self.members)) else "Reconciling"
+        return "Stable" if all(map(self.is_reconciled, self.members)) else "Reconciling"
 
     def bump_epoch(self, **changes: Any) -> Record:
         """Returns the record that increments the group epoch and sets other fields of the metadata."""
@@ -129,10 +190,14 @@ class ConsumerGroup:
 
     # Membership
 
-    def join(self, request: GroupHeartbeatRequest, max_size: int) -> list[Record]:
+    def join(
+        self, request: GroupHeartbeatRequest, max_size: int, kafka: KafkaSubscription | None = None
+    ) -> list[Record]:
         """Adds a new member, resets a known member that has lost its partitions, or replaces a static member.
 
         Raises:
+            InconsistentGroupProtocol: The group has classic members.
+            UnreleasedInstance: A Kafka client has the instance id of a member that has not stopped.
             InvalidGroup: An id is invalid, or the request has no subscription.
             UnsupportedAssignor: The requested assignor does not exist.
             GroupMaxSizeReached: The group is full.
@@ -144,18 +209,28 @@ class ConsumerGroup:
             check_id("group.instance.id", request.instance_id)
         if request.topics is None:
             raise InvalidGroup("The first heartbeat of a member must list its subscribed topics.")
+        if self.classic.members:
+            raise InconsistentGroupProtocol(
+                f"Group {self.group_id!r} has Kafka clients that use the classic protocol. Stop them first, or use "
+                "another group. Kafka clients with group.protocol=consumer can share a group with rayqueue's consumers."
+            )
         is_known = member_id in self.members
         predecessor_id = self.static_members.get(request.instance_id, member_id)
         previous = self.members.get(predecessor_id)
+        if kafka is not None and previous is not None and predecessor_id != member_id and not previous.left_temporarily:
+            raise UnreleasedInstance(
+                f"A member of group {self.group_id!r} is using group.instance.id {request.instance_id!r}. Close it, or "
+                "wait until its session expires."
+            )
         if previous is None and len(self.members) >= max_size:
             raise GroupMaxSizeReached(
                 f"Group {self.group_id!r} has reached group.max.size={max_size}. Close a member, or restart the "
                 "cluster with a higher limit."
             )
         epoch = self.metadata.epoch + 1
-        member = _member_metadata(request, previous, epoch)
+        member = _member_metadata(request, previous, epoch, kafka)
         needs_assignment = previous is None or _subscription(member) != _subscription(previous)
-        records: list[Record] = []
+        records: list[Record] = [] if self.classic.metadata is None else [(ClassicGroupKey(self.group_id), None)]
         assigned: dict[GroupPartition, int] = {}
         target: Iterable[GroupPartition] = ()
         if predecessor_id != member_id:
@@ -177,7 +252,7 @@ class ConsumerGroup:
             self.bump_epoch(subscription_epoch=subscription_epoch, empty_since_ms=0),
         ]
 
-    def heartbeat(self, request: GroupHeartbeatRequest) -> list[Record]:
+    def heartbeat(self, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None = None) -> list[Record]:
         """Handles a regular heartbeat, which can change the subscription and release partitions.
 
         Raises:
@@ -190,7 +265,7 @@ class ConsumerGroup:
         member = self.members.get(member_id)
         if member is None:
             if request.instance_id in self.static_members:
-                raise fenced_instance_error(request)
+                raise fenced_instance_error(self.group_id, request.instance_id)
             raise UnknownMember(f"{member_id!r} is not a member of group {self.group_id!r}. It must rejoin.")
         current = self.current[member_id]
         if request.member_epoch > current.member_epoch:
@@ -198,21 +273,59 @@ class ConsumerGroup:
         records: list[Record] = []
         updated = replace(member, left_temporarily=False) if member.left_temporarily else member
         if request.topics is not None:  # Only a heartbeat with a subscription carries the member's settings.
-            updated = replace(_member_metadata(request, member, 0), instance_id=member.instance_id)
+            updated = replace(_member_metadata(request, member, 0, kafka), instance_id=member.instance_id)
         if updated != member:
             records.append((MemberKey(self.group_id, member_id), updated))
             if _subscription(updated) != _subscription(member):
                 records.append(self.request_assignment())
+        if request.owned is None:
+            return records
+        is_current = request.member_epoch == current.member_epoch
+        # A Kafka member takes the epoch immediately and applies the assignment later, so its list can lag behind the
+        # current epoch. Under an older epoch it has only missed a response, which cannot have freed a listed partition.
+        if is_current if kafka is None else not is_current:
+            self._check_owned(member_id, request.owned)
         # Under an older epoch, a partition can be missing from `owned` because the member had not received it yet.
-        if request.owned is not None and request.member_epoch == current.member_epoch:
-            for partition in request.owned:
-                if partition not in current.assigned and partition not in current.revoking:
-                    raise StaleMemberEpoch(
-                        f"Member {member_id!r} claims partition {partition.partition} of topic "
-                        f"{partition.topic_id.hex()}, which is not assigned to it. It must rejoin."
-                    )
-            records += self._release_revoked(member_id, request.owned)
-        return records
+        return records + self._release_revoked(member_id, request.owned) if is_current else records
+
+    def _check_owned(self, member_id: str, owned: Iterable[GroupPartition]) -> None:
+        for partition in owned:
+            if self.owners.get(partition) != member_id:
+                raise StaleMemberEpoch(
+                    f"Member {member_id!r} claims partition {partition.partition} of topic "
+                    f"{partition.topic_id.hex()}, which is not assigned to it. It must rejoin."
+                )
+
+    def complete_heartbeat(
+        self, request: KafkaHeartbeatRequest, session_timeout_ms: int
+    ) -> tuple[GroupHeartbeatRequest, KafkaSubscription]:
+        """Converts a Kafka client's heartbeat to the arguments of `join` and `heartbeat`.
+
+        The fields that have not changed are taken from the member's metadata.
+        """
+        member = None if request.member_epoch == JOIN_EPOCH else self.members.get(request.member_id)
+        old = member.kafka if member and member.kafka else KafkaSubscription([], "", [])
+        kafka = KafkaSubscription(
+            old.names if request.topics is None else sorted(set(request.topics)),
+            old.regex if request.regex is None else request.regex,
+            old.matches if request.matched_topics is None else request.matched_topics,
+        )
+        rebalance_timeout_ms, assignor = (member.rebalance_timeout_ms, member.assignor) if member else (0, "")
+        if request.rebalance_timeout_ms is not None:
+            rebalance_timeout_ms = request.rebalance_timeout_ms
+        return GroupHeartbeatRequest(
+            request.group_id,
+            request.member_id,
+            request.member_epoch,
+            request.instance_id,
+            request.host,
+            request.client_id,
+            session_timeout_ms=session_timeout_ms,
+            rebalance_timeout_ms=rebalance_timeout_ms,
+            topics=kafka.names + kafka.matches,
+            assignor=assignor if request.assignor is None else request.assignor,
+            owned=request.owned,
+        ), kafka
 
     def remove_member(self, member_id: str, wall_ms: int) -> list[Record]:
         """Removes a member, which frees its partitions."""
@@ -263,6 +376,15 @@ class ConsumerGroup:
         """Returns the topic names that at least one member subscribes to."""
         return {name for member in self.members.values() for name in member.topics}
 
+    def topics_in_use(self) -> set[str] | None:
+        """Returns the subscribed topics of the members of either protocol, or None if they are unknown."""
+        topics = self.subscribed_topics()
+        for member_id in self.classic.members:
+            if (subscription := self.classic.topics_of(member_id)) is None:
+                return None
+            topics.update(subscription)
+        return topics
+
     def subscribed_partitions(self, topics: Topics) -> set[GroupPartition]:
         """Returns all partitions of the subscribed topics."""
         subscribed = [topics[name] for name in self.subscribed_topics() if name in topics]
@@ -277,20 +399,37 @@ class ConsumerGroup:
     # Reconciliation
 
     def reconcile(self, member_ids: Iterable[str], epoch: int) -> list[Record]:
-        """Moves members as far toward their targets as is possible now. Each member that changes receives `epoch`."""
+        """Moves members as far toward their targets as is possible now. Each member that changes receives `epoch`.
+
+        Running Kafka members are left to `reconcile_kafka_member`.
+        """
         return [
             self._current_record(member_id, assignment)
             for member_id in member_ids
-            if (assignment := self._next_assignment(member_id, epoch)) is not None
+            if not self._is_running_kafka_member(member_id)
+            and (assignment := self._next_assignment(member_id, epoch)) is not None
         ]
 
-    def _is_reconciled(self, member_id: str) -> bool:
+    def reconcile_kafka_member(self, member_id: str, known_epoch: int) -> list[Record]:
+        """Moves a Kafka member toward its target, in a heartbeat that shows that it knows `known_epoch`."""
+        current = self.current[member_id]
+        if current.revoking or known_epoch != current.member_epoch:
+            return []
+        assignment = self._next_assignment(member_id, self.metadata.epoch + 1)
+        return [] if assignment is None else [self.bump_epoch(), self._current_record(member_id, assignment)]
+
+    def _is_running_kafka_member(self, member_id: str) -> bool:
+        member = self.members[member_id]
+        return member.kafka is not None and not member.left_temporarily
+
+    def is_reconciled(self, member_id: str) -> bool:
+        """Returns whether a member owns exactly its target assignment."""
         current = self.current[member_id]
         return not current.revoking and current.assigned.keys() == self.target[member_id]
 
     def _next_assignment(self, member_id: str, epoch: int) -> MemberAssignment | None:
         """Returns a member's next assignment, or None if it stays the same."""
-        if self._is_reconciled(member_id):
+        if self.is_reconciled(member_id):
             return None
         current, target = self.current[member_id], self.target[member_id]
         # A revoking partition that returns to the target was never released, so it keeps its original epoch.
@@ -351,6 +490,12 @@ class ConsumerGroup:
         assert self.members.keys() == self.target.keys() == self.current.keys(), self.group_id
         assert bool(self.members) == (metadata is not NO_METADATA and not metadata.empty_since_ms)
         assert metadata.subscription_epoch <= metadata.epoch and metadata.assignment_epoch <= metadata.epoch
+        classic = self.classic
+        assert not self.members or classic.metadata is None
+        assert bool(classic.members) == (classic.metadata is not None and not classic.metadata.empty_since_ms)
+        assert classic.assignments.keys() <= classic.members.keys()
+        instance_ids = [member.instance_id for member in classic.members.values() if member.instance_id]
+        assert len(instance_ids) == len(set(instance_ids))
         owners: dict[GroupPartition, str] = {}
         target_owners: dict[GroupPartition, str] = {}
         for member_id, current in self.current.items():
@@ -374,7 +519,8 @@ class ConsumerGroup:
         names = {topic.topic_id: name for name, topic in topics.items()}
         for partition, member_id in self.target_owners.items():
             assert names[partition.topic_id] in self.members[member_id].topics
-            assert partition in self.owners, f"{partition} is free, but was not assigned to {member_id}."
+            if not self._is_running_kafka_member(member_id):
+                assert partition in self.owners, f"{partition} is free, but was not assigned to {member_id}."
 
 
 class ShardState:
@@ -415,6 +561,16 @@ class ShardState:
                 group.subscriptions[key.expression] = value
             case GroupKey():
                 group.metadata = NO_METADATA if value is None else value
+            case ClassicGroupKey():
+                group.classic.metadata = value
+            case ClassicMemberKey() if value is None:
+                group.classic.members.pop(key.member_id, None)
+            case ClassicMemberKey():
+                group.classic.members[key.member_id] = value
+            case ClassicAssignmentKey() if value is None:
+                group.classic.assignments.pop(key.member_id, None)
+            case ClassicAssignmentKey():
+                group.classic.assignments[key.member_id] = value
         if value is None and not group.exists:
             del self.groups[key.group_id]
 
@@ -437,15 +593,17 @@ def check_id(description: str, value: str) -> None:
         raise InvalidGroup(f"The {description} must have 1 to {MAX_ID_LENGTH} characters, not {len(value)}.")
 
 
-def fenced_instance_error(request: GroupHeartbeatRequest) -> FencedInstance:
-    """Returns the error for the older of two members that have the request's instance id."""
+def fenced_instance_error(group_id: str, instance_id: str) -> FencedInstance:
+    """Returns the error for the older of two members that have the same instance id."""
     return FencedInstance(
-        f"Another consumer joined group {request.group_id!r} with group.instance.id {request.instance_id!r}. Give each "
+        f"Another consumer joined group {group_id!r} with group.instance.id {instance_id!r}. Give each "
         "running consumer a unique id."
     )
 
 
-def _member_metadata(request: GroupHeartbeatRequest, previous: MemberMetadata | None, epoch: int) -> MemberMetadata:
+def _member_metadata(
+    request: GroupHeartbeatRequest, previous: MemberMetadata | None, epoch: int, kafka: KafkaSubscription | None
+) -> MemberMetadata:
     """Builds a member's metadata from a heartbeat with a subscription. `epoch` is the join epoch of a new member."""
     if request.assignor and request.assignor not in ASSIGNORS:
         raise UnsupportedAssignor(
@@ -466,6 +624,7 @@ def _member_metadata(request: GroupHeartbeatRequest, previous: MemberMetadata | 
         assignor=request.assignor,
         join_epoch=previous.join_epoch if previous else epoch,
         expressions=sorted({subscription.expression for subscription in request.subscriptions}),
+        kafka=kafka,
     )
 
 

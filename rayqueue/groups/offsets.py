@@ -11,7 +11,7 @@ stored partitions outlive the members, and expire like an offset.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from rayqueue.errors import (
     GroupNotEmpty,
@@ -25,7 +25,15 @@ from rayqueue.errors import (
 )
 from rayqueue.groups.assignors import Topics
 from rayqueue.groups.group import NO_METADATA, ConsumerGroup, check_id
-from rayqueue.groups.records import GroupKey, InitialPartitions, OffsetAndMetadata, OffsetKey, Record, SubscriptionKey
+from rayqueue.groups.records import (
+    ClassicGroupKey,
+    GroupKey,
+    InitialPartitions,
+    OffsetAndMetadata,
+    OffsetKey,
+    Record,
+    SubscriptionKey,
+)
 from rayqueue.protocol.groups import (
     NO_OFFSET,
     CommittedOffset,
@@ -38,6 +46,8 @@ from rayqueue.protocol.groups import (
 )
 
 TopicNames = Mapping[bytes, str]  # By topic id.
+# Raises an error if the sender of a commit may not commit the offset of a partition.
+OwnershipCheck = Callable[[GroupPartition], None]
 
 
 # Committing
@@ -46,6 +56,7 @@ TopicNames = Mapping[bytes, str]  # By topic id.
 def commit_offsets(
     group: ConsumerGroup,
     request: OffsetCommitRequest,
+    check_ownership: OwnershipCheck | None,
     topics: Topics,
     names: TopicNames,
     max_metadata_bytes: int,
@@ -53,13 +64,8 @@ def commit_offsets(
 ) -> tuple[list[Record], OffsetCommitResponse]:
     """Validates each offset of a request separately, so that a rejected offset does not affect the others.
 
-    Raises:
-        InvalidGroup: An id is empty or too long.
-        GroupNotEmpty: The request is not from a member, but the group has members.
-        UnknownMember: The sender is no longer a member.
-        StaleMemberEpoch: The sender claims an epoch that it was not given.
+    The caller must have checked the sender.
     """
-    _check_committer(group, request)
     committer_id = request.member_id or request.committer_id
     records: list[Record] = []
     response = OffsetCommitResponse([0] * len(request.offsets), [""] * len(request.offsets))
@@ -67,8 +73,8 @@ def commit_offsets(
         partition = GroupPartition(offset.topic_id, offset.partition)
         try:
             _check_offset(offset, max_metadata_bytes)
-            if request.member_id:
-                _check_ownership(group, request, partition, names)
+            if check_ownership is not None:
+                check_ownership(partition)
             _check_exists(partition, topics, names)  # A member owns a deleted partition until it releases it.
         except RayQueueError as error:
             response.errors[index], response.messages[index] = error.code, str(error)
@@ -81,20 +87,29 @@ def commit_offsets(
     return records, response
 
 
-def _check_committer(group: ConsumerGroup, request: OffsetCommitRequest) -> None:
+def check_committer(group: ConsumerGroup, request: OffsetCommitRequest, names: TopicNames) -> OwnershipCheck | None:
+    """Checks a sender that is not a classic member, and returns the check for its partitions if it is a member.
+
+    Raises:
+        InvalidGroup: An id is empty or too long.
+        GroupNotEmpty: The request is not from a member, but the group has members.
+        UnknownMember: The sender is no longer a member.
+        StaleMemberEpoch: The sender claims an epoch that it was not given.
+    """
     check_id("group id", request.group_id)
     if request.committer_id:
         check_id("committer id", request.committer_id)
     if not request.member_id:
-        if group.members:
+        if group.size:
             raise GroupNotEmpty(
-                f"Cannot set the offsets of group {group.group_id!r} while it has {len(group.members)} members. "
+                f"Cannot set the offsets of group {group.group_id!r} while it has {group.size} members. "
                 "Stop them first. A consumer that uses assign() needs its own group."
             )
-        return
+        return None
     _check_member(group, request.member_id)
     if request.member_epoch > group.current[request.member_id].member_epoch:
         raise StaleMemberEpoch(f"Member {request.member_id!r} was never given epoch {request.member_epoch}.")
+    return lambda partition: _check_ownership(group, request, partition, names)
 
 
 def _check_member(group: ConsumerGroup, member_id: str) -> None:
@@ -120,9 +135,13 @@ def _check_ownership(
 ) -> None:
     """Accepts any epoch since the partition was assigned to the member (KIP-1251).
 
-    A commit with an earlier epoch is rejected, because another member may have owned the partition in between.
+    A commit with an earlier epoch is rejected, because another member may have owned the partition in between. A
+    Kafka client with the current epoch may also commit a partition that has no owner, because Kafka allows that.
     """
     current = group.current[request.member_id]
+    is_kafka_member = group.members[request.member_id].kafka is not None
+    if is_kafka_member and request.member_epoch == current.member_epoch and partition not in group.owners:
+        return
     assignment_epoch = current.assigned.get(partition, current.revoking.get(partition))
     if assignment_epoch is None or request.member_epoch < assignment_epoch:
         name = names.get(partition.topic_id, partition.topic_id.hex())
@@ -160,7 +179,10 @@ def record_subscriptions(group: ConsumerGroup, request: GroupHeartbeatRequest, w
     if request.topics is None or not unknown:
         return []
     # A new partition of a topic that the group already reads stays new under another name or pattern.
-    subscribed, known = group.subscribed_topics() | group.subscriptions.keys(), _initial_counts(group)
+    # Kafka clients report no initial partitions, so their topics do not count.
+    subscribed = {name for member in group.members.values() if member.kafka is None for name in member.topics}
+    subscribed |= group.subscriptions.keys()
+    known = _initial_counts(group)
     records: list[Record] = []
     for entry in unknown:
         counts = {
@@ -225,13 +247,11 @@ def delete_offsets(group: ConsumerGroup, partitions: list[GroupPartition], names
     Raises:
         GroupNotEmpty: A member subscribes to one of the topics.
     """
-    subscribers = {name: member_id for member_id, member in group.members.items() for name in member.topics}
+    in_use = group.topics_in_use()
     for partition in partitions:
         name = names.get(partition.topic_id)
-        if name in subscribers:
-            raise GroupNotEmpty(
-                f"Member {subscribers[name]!r} of group {group.group_id!r} is subscribed to {name}. Stop it first."
-            )
+        if in_use is None or name in in_use:
+            raise GroupNotEmpty(f"Group {group.group_id!r} is using the topic {name}. Stop its consumers first.")
     topics = {names.get(partition.topic_id) for partition in partitions}
     return [
         *offset_tombstones(group, [partition for partition in partitions if partition in group.offsets]),
@@ -245,7 +265,7 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
     Raises:
         GroupNotEmpty: The group has members.
     """
-    if group.members:
+    if group.size:
         has_stopped_member = any(member.left_temporarily for member in group.members.values())
         hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""
         raise GroupNotEmpty(f"Group {group.group_id!r} has active members. Stop its consumers first.{hint}")
@@ -253,6 +273,8 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
     records += subscription_tombstones(group, sorted(group.subscriptions))
     if group.metadata is not NO_METADATA:
         records.append((GroupKey(group.group_id), None))
+    if group.classic.metadata is not None:
+        records.append((ClassicGroupKey(group.group_id), None))
     return records
 
 
@@ -268,7 +290,7 @@ def subscription_tombstones(group: ConsumerGroup, expressions: Iterable[str]) ->
 
 def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:
     """Returns the names and patterns whose initial partitions have expired, by the rule of `expired_offsets`."""
-    if group.metadata.empty_since_ms > cutoff_ms:
+    if group.empty_since_ms > cutoff_ms:
         return []
     used = {expression for member in group.members.values() for expression in member.expressions}
     return [
@@ -282,11 +304,13 @@ def expired_offsets(group: ConsumerGroup, topics: Topics, cutoff_ms: int) -> lis
     """Returns the partitions whose offsets have expired (KIP-211).
 
     An offset expires if it was committed before the wall-clock time `cutoff_ms` and no member subscribes to its topic.
-    The offsets of a group that became empty after that time do not expire.
+    The offsets of a group that became empty after that time do not expire. Neither do those of a classic group whose
+    members are not consumers.
     """
-    if group.metadata.empty_since_ms > cutoff_ms:
+    in_use = group.topics_in_use()
+    if group.empty_since_ms > cutoff_ms or in_use is None:
         return []
-    subscribed = {topics[name].topic_id for name in group.subscribed_topics() if name in topics}
+    subscribed = {topics[name].topic_id for name in in_use if name in topics}
     return [
         partition
         for partition, stored in group.offsets.items()

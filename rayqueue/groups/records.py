@@ -3,15 +3,18 @@
 Keys and values are MessagePack arrays. A key starts with the record type, and a value starts with its version. A
 record without a value is a tombstone.
 
-    key                                        value
-    ["owner"]                                  ShardOwner
-    ["barrier"]                                none
-    ["group", group id]                        GroupMetadata
-    ["member", group id, member id]            MemberMetadata
-    ["target", group id, member id]            TargetAssignment
-    ["current", group id, member id]           CurrentAssignment
-    ["subscription", group id, expression]     InitialPartitions
-    ["offset", group id, topic id, partition]  OffsetAndMetadata
+    key                                          value
+    ["owner"]                                    ShardOwner
+    ["barrier"]                                  none
+    ["group", group id]                          GroupMetadata
+    ["member", group id, member id]              MemberMetadata
+    ["target", group id, member id]              TargetAssignment
+    ["current", group id, member id]             CurrentAssignment
+    ["subscription", group id, expression]       InitialPartitions
+    ["offset", group id, topic id, partition]    OffsetAndMetadata
+    ["classic", group id]                        ClassicGroupMetadata
+    ["classic member", group id, member id]      ClassicMember
+    ["classic assignment", group id, member id]  ClassicAssignment
 
 The topic is compacted, so the state is the last value of each key. The order of different keys does not matter.
 """
@@ -25,6 +28,7 @@ import msgspec
 
 from rayqueue.errors import CorruptRecord, UnsupportedVersion
 from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.kafka_groups import GroupProtocol
 
 VERSION = 0
 
@@ -74,6 +78,20 @@ class OffsetKey(_Array, tag="offset", frozen=True):
     partition: int
 
 
+class ClassicGroupKey(_Array, tag="classic", frozen=True):
+    group_id: str
+
+
+class ClassicMemberKey(_Array, tag="classic member", frozen=True):
+    group_id: str
+    member_id: str
+
+
+class ClassicAssignmentKey(_Array, tag="classic assignment", frozen=True):
+    group_id: str
+    member_id: str
+
+
 # Values
 
 
@@ -111,6 +129,20 @@ class GroupMetadata(_Array, tag=VERSION, frozen=True):
     empty_since_ms: int = 0
 
 
+class KafkaSubscription(_Array, frozen=True):
+    """The subscription of a Kafka client that uses KIP-848. Its heartbeats change each part separately.
+
+    Attributes:
+        names: The topics to which the member subscribes by name, sorted.
+        regex: The member's regular expression, or "".
+        matches: The topics that match `regex`, sorted.
+    """
+
+    names: list[str]
+    regex: str
+    matches: list[str]
+
+
 class MemberMetadata(_Array, tag=VERSION, frozen=True):
     """The settings and the subscription of a member, as in `GroupHeartbeatRequest`.
 
@@ -119,6 +151,7 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
         join_epoch: The group epoch at which the member joined.
         left_temporarily: Whether this is a static member that has stopped. It remains until its session expires.
         expressions: The topic names and patterns from which the member derived `topics`, sorted.
+        kafka: The subscription of a Kafka client, or None for a native consumer.
     """
 
     instance_id: str
@@ -132,6 +165,7 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
     join_epoch: int
     left_temporarily: bool = False
     expressions: list[str] = []
+    kafka: KafkaSubscription | None = None
 
 
 class InitialPartitions(_Array, tag=VERSION, frozen=True):
@@ -197,6 +231,46 @@ class OffsetAndMetadata(_Array, tag=VERSION, frozen=True):
     sequence: int = 0
 
 
+class ClassicGroupMetadata(_Array, tag=VERSION, frozen=True):
+    """The state of a group whose current or most recent members use the classic protocol.
+
+    Attributes:
+        state: "Empty", "PreparingRebalance", "CompletingRebalance" or "Stable".
+        protocol_type: The kind of the members, such as "consumer" or "connect".
+        protocol: The protocol that was selected for the generation, or "".
+        leader_id: The member that computes the assignments of the generation, or "".
+        empty_since_ms: The wall-clock time at which the last member left, or 0 while the group has members.
+    """
+
+    state: str
+    generation: int
+    protocol_type: str
+    protocol: str = ""
+    leader_id: str = ""
+    empty_since_ms: int = 0
+
+
+class ClassicMember(_Array, tag=VERSION, frozen=True):
+    """The settings of a member of a classic group, as in its last `JoinGroupRequest`."""
+
+    instance_id: str
+    host: str
+    client_id: str
+    session_timeout_ms: int
+    rebalance_timeout_ms: int
+    protocols: list[GroupProtocol]
+
+    def metadata_for(self, name: str) -> bytes:
+        """Returns the member's metadata for a protocol that it supports."""
+        return next(protocol.metadata for protocol in self.protocols if protocol.name == name)
+
+
+class ClassicAssignment(_Array, tag=VERSION, frozen=True):
+    """The last assignment that a leader has computed for a member of a classic group."""
+
+    data: bytes
+
+
 Key = (
     OwnerKey
     | BarrierKey
@@ -206,6 +280,9 @@ Key = (
     | CurrentAssignmentKey
     | SubscriptionKey
     | OffsetKey
+    | ClassicGroupKey
+    | ClassicMemberKey
+    | ClassicAssignmentKey
 )
 Value = (
     ShardOwner
@@ -215,6 +292,9 @@ Value = (
     | CurrentAssignment
     | InitialPartitions
     | OffsetAndMetadata
+    | ClassicGroupMetadata
+    | ClassicMember
+    | ClassicAssignment
 )
 Record = tuple[Key, Value | None]
 EncodedRecord = tuple[bytes, bytes | None]
@@ -234,6 +314,9 @@ _VALUE_DECODERS: dict[type, Any] = {
     CurrentAssignmentKey: msgspec.msgpack.Decoder(CurrentAssignment).decode,
     SubscriptionKey: msgspec.msgpack.Decoder(InitialPartitions).decode,
     OffsetKey: msgspec.msgpack.Decoder(OffsetAndMetadata).decode,
+    ClassicGroupKey: msgspec.msgpack.Decoder(ClassicGroupMetadata).decode,
+    ClassicMemberKey: msgspec.msgpack.Decoder(ClassicMember).decode,
+    ClassicAssignmentKey: msgspec.msgpack.Decoder(ClassicAssignment).decode,
 }
 
 

@@ -18,6 +18,10 @@ LEAVE_STATIC_EPOCH = -2  # A static member stops, and keeps its partitions until
 
 NO_OFFSET = -1
 
+# The types of groups, as in Kafka. A group that has only ever had offsets has the type "".
+CONSUMER_GROUP = "consumer"  # KIP-848, for native consumers and Kafka clients.
+CLASSIC_GROUP = "classic"  # JoinGroup and SyncGroup, for Kafka clients.
+
 
 class GroupPartition(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
     """Identifies a partition by its topic id, so that a recreated topic is a different topic."""
@@ -137,7 +141,8 @@ class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
 
     * `NotGroupCoordinator`: it keeps its partitions and looks up the coordinator again.
     * `UnknownMember`, `StaleMemberEpoch`: it drops all partitions and rejoins with the same member id.
-    * `FencedInstance`, `UnsupportedAssignor`, `InvalidGroup`, `GroupMaxSizeReached`: it fails.
+    * `FencedInstance`, `UnsupportedAssignor`, `InvalidGroup`, `GroupMaxSizeReached`, `InconsistentGroupProtocol`: it
+      fails.
 
     Attributes:
         coordinator_epoch: The epoch of the sender. A member ignores a lower epoch than it has already seen.
@@ -239,12 +244,14 @@ class ListGroupsRequest(msgspec.Struct, array_like=True):
 
 
 class GroupListing(msgspec.Struct, array_like=True):
-    """Summarizes a group. The state is "Empty", "Assigning", "Reconciling" or "Stable"."""
+    """Summarizes a group. The fields are those of `DescribeGroupResponse`."""
 
     group_id: str
     state: str
     members: int
     group_epoch: int
+    group_type: str = CONSUMER_GROUP
+    protocol_type: str = "consumer"
 
 
 class ListGroupsResponse(msgspec.Struct, array_like=True):
@@ -266,6 +273,9 @@ class MemberDescription(msgspec.Struct, array_like=True):
         target: The member's target assignment.
         since_heartbeat_ms: The time since the member's last heartbeat.
         revoking_ms: The time for which `revoking` has not been empty, or 0.
+        regex: The regular expression of a Kafka client that uses KIP-848, or "". `topics` includes its matches.
+        classic_metadata: The metadata of a member of a stable classic group, for the selected protocol.
+        classic_assignment: The assignment of a member of a stable classic group, as the leader has encoded it.
     """
 
     member_id: str
@@ -280,10 +290,24 @@ class MemberDescription(msgspec.Struct, array_like=True):
     since_heartbeat_ms: int
     revoking_ms: int
     session_timeout_ms: int
+    regex: str = ""
+    classic_metadata: bytes = b""
+    classic_assignment: bytes = b""
 
 
 class DescribeGroupResponse(msgspec.Struct, array_like=True):
-    """Describes a group. `coordinator` is the id of the broker that serves it."""
+    """Describes a group.
+
+    Attributes:
+        state: "Empty" or "Stable". During a rebalance, a consumer group is "Assigning" or "Reconciling", and a classic
+            group is "PreparingRebalance" or "CompletingRebalance".
+        group_epoch: The group epoch, or the generation of a classic group.
+        assignor: The assignor, or the selected protocol of a classic group.
+        coordinator: The id of the broker that serves the group.
+        group_type: `CONSUMER_GROUP`, `CLASSIC_GROUP` or "".
+        protocol_type: The kind of the members, such as "consumer" or "connect", or "" if there never were any.
+        assignment_epoch: The group epoch of the target assignment.
+    """
 
     group_id: str
     state: str
@@ -293,6 +317,9 @@ class DescribeGroupResponse(msgspec.Struct, array_like=True):
     coordinator_epoch: int
     members: list[MemberDescription]
     offsets: list[CommittedOffset]
+    group_type: str = CONSUMER_GROUP
+    protocol_type: str = "consumer"
+    assignment_epoch: int = 0
 
 
 class DeleteGroupRequest(msgspec.Struct, array_like=True):

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import get_args
 
 import pytest
 
 from rayqueue.groups.coordinator import Event
 from tests.simulation.framework import planted, slow_but, soak_but
-from tests.simulation.groups.mutants import MUTANTS, RARE
+from tests.simulation.groups.mutants import KAFKA_MUTANTS, MUTANTS, RARE
 from tests.simulation.groups.simulation import MIN_COMMITS, MIN_FAULTS, Simulation
 
 SEEDS_PER_TEST = 6
+KAFKA_SEEDS_PER_TEST = 3
 SEEDS_PER_MUTANT = 40
 
 # The faults that expose a bug in the fewest seeds.
@@ -33,6 +35,16 @@ def test_groups_are_safe_and_become_stable(first: int) -> None:
         assert len(result.faults) >= MIN_FAULTS and result.counts["commits"] >= MIN_COMMITS
 
 
+@pytest.mark.parametrize("first", soak_but((0,), range(0, 60, KAFKA_SEEDS_PER_TEST)))
+def test_groups_with_kafka_consumers_are_safe_and_become_stable(first: int) -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(first, first + KAFKA_SEEDS_PER_TEST):
+        result = Simulation(seed, kafka=True).run()
+        assert not result.problem, result.describe()
+        seen += result.seen
+    assert seen["commit of a ClassicConsumer"] and seen["commit of a Kip848Consumer"]
+
+
 def test_schedules_cover_all_events_and_effects() -> None:
     seen: Counter[str] = Counter()
     seen += Simulation(0, kinds=["failing appends", "black hole", "stall streams"]).run().seen
@@ -49,8 +61,8 @@ def test_runs_are_deterministic() -> None:
 
 @pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, (name for name in MUTANTS if name not in RARE)))
 def test_planted_bug_is_detected(name: str) -> None:
-    kinds = FAULTS_FOR_MUTANT.get(name, [])
+    simulation = partial(Simulation, kinds=FAULTS_FOR_MUTANT.get(name, []), kafka=name in KAFKA_MUTANTS)
     with planted(MUTANTS, name):
-        failing = next((seed for seed in range(SEEDS_PER_MUTANT) if Simulation(seed, kinds=kinds).run().problem), None)
+        failing = next((seed for seed in range(SEEDS_PER_MUTANT) if simulation(seed).run().problem), None)
     assert failing is not None
-    assert not Simulation(failing, kinds=kinds).run().problem
+    assert not simulation(failing).run().problem

@@ -69,6 +69,18 @@ DELETE_RECORDS = _supported(21, "DeleteRecords", 0, 2)
 DESCRIBE_LOG_DIRS = _supported(35, "DescribeLogDirs", 1, 3)
 
 # Consumer groups
+JOIN_GROUP = _supported(11, "JoinGroup", 0, 9)
+SYNC_GROUP = _supported(14, "SyncGroup", 0, 5)
+HEARTBEAT = _supported(12, "Heartbeat", 0, 4)
+LEAVE_GROUP = _supported(13, "LeaveGroup", 0, 5)
+CONSUMER_GROUP_HEARTBEAT = _supported(68, "ConsumerGroupHeartbeat", 0, 1)
+OFFSET_COMMIT = _supported(8, "OffsetCommit", 2, 9)
+OFFSET_FETCH = _supported(9, "OffsetFetch", 1, 9)
+OFFSET_DELETE = _supported(47, "OffsetDelete", 0, 0)
+LIST_GROUPS = _supported(16, "ListGroups", 0, 5)
+DESCRIBE_GROUPS = _supported(15, "DescribeGroups", 0, 6)
+CONSUMER_GROUP_DESCRIBE = _supported(69, "ConsumerGroupDescribe", 0, 1)
+DELETE_GROUPS = _supported(42, "DeleteGroups", 0, 2)
 
 # Administration
 CREATE_TOPICS = _supported(19, "CreateTopics", 2, 7)
@@ -88,13 +100,18 @@ class ErrorCode(enum.IntEnum):
     """Kafka's error codes that handlers only return, and that have no exception class."""
 
     LEADER_NOT_AVAILABLE = 5
+    OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
+    INVALID_COMMIT_OFFSET_SIZE = 28
     UNSUPPORTED_SASL_MECHANISM = 33
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     FETCH_SESSION_ID_NOT_FOUND = 70
+    MEMBER_ID_REQUIRED = 79
     PREFERRED_LEADER_NOT_AVAILABLE = 80
     ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
     ELECTION_NOT_NEEDED = 84
+    GROUP_SUBSCRIBED_TO_TOPIC = 86
+    FENCED_MEMBER_EPOCH = 110
     UNSUPPORTED_ENDPOINT_TYPE = 115
 
 
@@ -108,6 +125,12 @@ class UnknownTopicId(RayQueueError):
     """No topic has the id in the request."""
 
     code = 100
+
+
+class InvalidRegularExpression(RayQueueError):
+    """The regular expression of a subscription is invalid or too slow."""
+
+    code = 128
 
 
 _FIRST_NATIVE_CODE = 1000

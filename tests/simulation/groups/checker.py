@@ -3,7 +3,8 @@
 The checker replays the log itself and observes the consumers. It does not rely on the state of any coordinator.
 
 * A coordinator that was replaced before a request arrived does not answer the request.
-* A member never starts reading a partition that another member is still reading.
+* A member never starts reading a partition that another member is still reading. In a classic group, this holds
+  within a generation.
 * Each offset in the log was committed by the partition's owner, and committed offsets never decrease.
 * An acknowledged commit is in the log, and no later fetch returns a lower offset.
 * The compacted log, the full log and the serving coordinator all have the same state.
@@ -17,8 +18,9 @@ from collections.abc import Collection
 from typing import Any, Protocol
 
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, StaleMemberEpoch
+from rayqueue.groups import consumer_protocol
 from rayqueue.groups.coordinator import GroupCoordinatorShard
-from rayqueue.groups.group import ShardState
+from rayqueue.groups.group import ConsumerGroup, ShardState
 from rayqueue.groups.records import EncodedRecord, OffsetKey, decode_record
 from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
 from tests.simulation.framework import Process, Scheduler
@@ -30,7 +32,7 @@ class Consumer(Protocol):
     name: str
     group_id: str
     member_id: str
-    session_timeout_ms: int
+    session_timeout_ms: float
     process: Process
 
     @property
@@ -40,6 +42,17 @@ class Consumer(Protocol):
 def generation_of(state: ShardState) -> int:
     """Returns the generation of the latest owner, or 0."""
     return state.owner.generation if state.owner else 0
+
+
+def classic_partitions(group: ConsumerGroup, member_id: str) -> set[GroupPartition]:
+    """Returns the stored assignment of a classic member. The simulated members use topic ids as topic names."""
+    stored = group.classic.assignments.get(member_id)
+    topics = (stored and consumer_protocol.decode_assignment(stored.data)) or {}
+    return {GroupPartition(key.encode(), number) for key, numbers in topics.items() for number in numbers}
+
+
+def _owns(group: ConsumerGroup, member_id: str, partition: GroupPartition) -> bool:
+    return group.owners.get(partition) == member_id or partition in classic_partitions(group, member_id)
 
 
 class Checker:
@@ -81,7 +94,7 @@ class Checker:
             self._acknowledged.pop((key.group_id, partition), None)
             return
         self.commits += 1
-        assert group.owners.get(partition) == value.committer_id, f"{value} is not from the owner of {partition}"
+        assert _owns(group, value.committer_id, partition), f"{value} is not from the owner of {partition}"
         previous = group.offsets.get(partition)
         assert previous is None or value.offset >= previous.offset, f"{partition} went back from {previous} to {value}"
 
@@ -108,15 +121,18 @@ class Checker:
     # The consumers
 
     def _is_member(self, consumer: Consumer) -> bool:
-        return consumer.member_id in self.state.group_or_empty(consumer.group_id).members
+        group = self.state.group_or_empty(consumer.group_id)
+        if consumer.member_id in group.classic.members:
+            return consumer.epoch == group.classic.metadata.generation
+        return consumer.member_id in group.members
 
     def started_reading(self, consumer: Consumer, partitions: list[GroupPartition]) -> None:
         self._check_removed_members()
         if not self._is_member(consumer):
             return  # It does not know yet that it was removed. Its commits are rejected.
-        owners = self.state.groups[consumer.group_id].owners
+        group = self.state.groups[consumer.group_id]
         for partition in partitions:
-            assert owners.get(partition) == consumer.member_id, f"{consumer.name} reads the unassigned {partition}"
+            assert _owns(group, consumer.member_id, partition), f"{consumer.name} reads the unassigned {partition}"
         for other in self.consumers:
             if other is not consumer and other.group_id == consumer.group_id and self._is_member(other):
                 shared = other.process.alive and set(other.owned) & set(partitions)

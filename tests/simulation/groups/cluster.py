@@ -30,6 +30,7 @@ CONFIG = GroupCoordinatorConfig(
     recovery_grace_ms=1_500,
     pause_threshold_ms=300,
     assignment_interval_ms=100,
+    kafka_session_timeout_ms=3_000,
     revocation_warning_ms=5_000,
     retention_check_interval_ms=5_000,
     unknown_topic_grace_ms=4_000,
@@ -427,6 +428,10 @@ class Cluster:
         coordinator.set_topics(self.topics)
 
     # Requests of consumers
+
+    def known_leader(self) -> int:
+        """Returns the leader of the partition according to a random broker."""
+        return self._known_leaders[self.random.choice(BROKER_IDS)][0]
 
     def find_coordinator(self, failed_epoch: int, on_response: Callable[[Any], None]) -> None:
         leader, epoch = self._known_leaders[self.random.choice(BROKER_IDS)]

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from rayqueue.client.membership import GroupMembership
 from rayqueue.groups import offsets
+from rayqueue.groups.classic_group import ClassicGroup
 from rayqueue.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.groups.records import Record
@@ -29,11 +30,11 @@ def assign_owned_partitions(group: ConsumerGroup, member_id: str, epoch: int) ->
         group.owners = owners
 
 
-def trust_outdated_owned(group: ConsumerGroup, request: GroupHeartbeatRequest) -> list[Record]:
+def trust_outdated_owned(group: ConsumerGroup, request: GroupHeartbeatRequest, kafka: Any) -> list[Record]:
     """Treats a heartbeat from an older epoch as if the member had seen its current assignment."""
     if request.member_id in group.current:
         request = replace(request, member_epoch=group.current[request.member_id].member_epoch)
-    return _heartbeat(group, request)
+    return _heartbeat(group, request, kafka)
 
 
 def _send_new_responses(shard: GroupCoordinatorShard) -> None:
@@ -68,7 +69,23 @@ def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRe
     return request
 
 
+def ignore_generation(group: ClassicGroup, member_id: str, instance_id: str, _: int) -> None:
+    group._check_member(member_id, instance_id)
+
+
+# These bugs need Kafka consumers in the simulation.
+KAFKA_MUTANTS: Mutants = {
+    "no generation check": (ClassicGroup, "_check_generation", ignore_generation),
+    "no check of a classic commit": (ClassicGroup, "accept_commit", lambda *_: None),
+    "a Kafka member is reassigned between its heartbeats": (
+        ConsumerGroup,
+        "_is_running_kafka_member",
+        lambda *_: False,
+    ),
+}
+
 MUTANTS: Mutants = {
+    **KAFKA_MUTANTS,
     "assignment before the release": (ConsumerGroup, "_next_assignment", assign_owned_partitions),
     "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
     "response before the commit": (GroupCoordinatorShard, "_flush", respond_before_commit),

@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 
 from rayqueue.groups.group import ConsumerGroup
 from tests.simulation.framework import Injected, Nemesis, Process, Result, problem_of
-from tests.simulation.groups.checker import generation_of
+from tests.simulation.groups.checker import classic_partitions, generation_of
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator
 from tests.simulation.groups.consumer import SimulatedConsumer
+from tests.simulation.groups.kafka_consumer import ClassicConsumer, KafkaConsumer, Kip848Consumer
 
 MIN_COMMITS = 60
 MIN_FAULTS = 8
@@ -33,9 +34,10 @@ class Simulation:
         seed: Determines everything that happens.
         trace: Whether to record the events.
         kinds: The names of the faults to inject. The default is a random subset.
+        kafka: Whether Kafka consumers take part too. They form a classic group, and join the group of native consumers.
     """
 
-    def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = ()) -> None:
+    def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = (), kafka: bool = False) -> None:
         self._seed = seed
         cluster = self._cluster = Cluster(seed, trace)
         random, self._checker = cluster.random, cluster.checker
@@ -47,7 +49,13 @@ class Simulation:
             instance_id = f"static{number}" if random.random() < 0.25 else ""
             group_id = "g" if random.random() < 0.8 else "h"
             self._consumers.append(SimulatedConsumer(cluster, f"m{number}", group_id, topics, instance_id))
-        faults = Faults(cluster, self._consumers).by_name()
+        self._kafka_consumers: list[KafkaConsumer] = []
+        for kind, group_id in [(ClassicConsumer, "classic"), (Kip848Consumer, "g")] if kafka else []:
+            for _ in range(random.randint(2, 3)):
+                name, topics = f"k{len(self._kafka_consumers)}", _random_subscription(cluster, 0.7)
+                instance_id = f"static-{name}" if random.random() < 0.25 else ""
+                self._kafka_consumers.append(kind(cluster, name, group_id, topics, instance_id))
+        faults = Faults(cluster, self._consumers, self._kafka_consumers).by_name()
         selected = {name: faults[name] for name in kinds or random.sample(list(faults), FAULT_KINDS_PER_RUN)}
         self._nemesis = Nemesis(cluster.scheduler, random, cluster.trace, selected, 1_500_000, 5_000_000)
 
@@ -55,7 +63,7 @@ class Simulation:
         """Runs both phases. A violation is reported in the result."""
         cluster, checker = self._cluster, self._checker
         problem = problem_of(cluster.trace, self._check_safety, self._check_liveness)
-        for consumer in self._consumers:
+        for consumer in [*self._consumers, *self._kafka_consumers]:
             consumer.shut_down()
         return Result(
             simulation="groups",
@@ -86,7 +94,7 @@ class Simulation:
         cluster, checker, scheduler = self._cluster, self._checker, self._cluster.scheduler
         cluster.trace.add("nemesis", "heals all faults")
         self._nemesis.heal()
-        _restart(*cluster.coordinators.values(), *self._consumers)
+        _restart(*cluster.coordinators.values(), *self._consumers, *self._kafka_consumers)
         cluster.elect(cluster.partition.leader)
         deadline_us = scheduler.now_us + LIVENESS_PHASE_US
         epochs: dict[str, int] = {}
@@ -107,19 +115,25 @@ class Simulation:
         if not cluster.coordinators[cluster.partition.leader].shard.is_loaded:
             return "the shard is not loaded"
         active = [consumer for consumer in self._consumers if consumer.membership.error is None]  # Others are fenced.
+        active += self._kafka_consumers
         for group_id in sorted({consumer.group_id for consumer in active}):
             group = state.group_or_empty(group_id)
             expected = {consumer.member_id for consumer in active if consumer.group_id == group_id}
-            if group.members.keys() != expected:
-                return f"group {group_id} has the members {sorted(group.members)} instead of {sorted(expected)}"
+            if (members := group.members.keys() | group.classic.members.keys()) != expected:
+                return f"group {group_id} has the members {sorted(members)} instead of {sorted(expected)}"
             if group.state != "Stable":
                 return f"group {group_id} is {group.state}"
             if group.target_owners.keys() != group.subscribed_partitions(cluster.topics):
                 return f"group {group_id} does not cover its partitions"
+            assigned = sum(len(classic_partitions(group, member_id)) for member_id in group.classic.members)
+            if group.classic.members and assigned != sum(len(topic.replicas) for topic in cluster.topics.values()):
+                return f"classic group {group_id} has {assigned} assigned partitions"
         return next((f"{consumer.name} is behind" for consumer in active if not self._is_reconciled(consumer)), "")
 
-    def _is_reconciled(self, consumer: SimulatedConsumer) -> bool:
+    def _is_reconciled(self, consumer: SimulatedConsumer | KafkaConsumer) -> bool:
         group = self._checker.state.groups[consumer.group_id]
+        if isinstance(consumer, KafkaConsumer):
+            return consumer.is_reconciled(group)
         current = group.current[consumer.member_id]
         return (
             consumer.membership.epoch == current.member_epoch
@@ -129,11 +143,15 @@ class Simulation:
         )
 
     def _group_epochs(self) -> dict[str, int]:
-        return {group_id: group.metadata.epoch for group_id, group in self._checker.state.groups.items()}
+        return {
+            group_id: group.classic.metadata.generation if group.classic.metadata else group.metadata.epoch
+            for group_id, group in self._checker.state.groups.items()
+        }
 
     def _check_assignor(self, group: ConsumerGroup) -> None:
         assignor = group.metadata.assignor
-        votes = Counter(consumer.assignor for consumer in self._consumers if consumer.member_id in group.members)
+        consumers = [*self._consumers, *self._kafka_consumers]
+        votes = Counter(consumer.assignor for consumer in consumers if consumer.member_id in group.members)
         assert votes[assignor] == max(votes.values(), default=0), f"{assignor} is active despite {votes}"
         if assignor == "uniform" and len({tuple(member.topics) for member in group.members.values()}) == 1:
             counts = [len(target) for target in group.target.values()]
@@ -143,8 +161,9 @@ class Simulation:
 class Faults:
     """The faults. Each method injects one, or returns None if it does not apply at the moment."""
 
-    def __init__(self, cluster: Cluster, consumers: list[SimulatedConsumer]) -> None:
+    def __init__(self, cluster: Cluster, consumers: list[SimulatedConsumer], kafka: list[KafkaConsumer]) -> None:
         self._cluster, self._random, self._consumers = cluster, cluster.random, consumers
+        self._kafka_consumers = kafka
 
     def by_name(self) -> dict[str, Callable[[], Injected | None]]:
         return {
@@ -259,10 +278,10 @@ class Faults:
 
     # Consumers and topics
 
-    def _pick_consumer(self) -> SimulatedConsumer | None:
+    def _pick_consumer(self) -> SimulatedConsumer | KafkaConsumer | None:
         running = [
             consumer
-            for consumer in self._consumers
+            for consumer in [*self._consumers, *self._kafka_consumers]
             if consumer.process.alive and not consumer.process.paused and not consumer.is_leaving
         ]
         return self._random.choice(running) if running else None
@@ -367,7 +386,7 @@ def _random_subscription(cluster: Cluster, probability_of_all: float) -> list[st
     return names if random.random() < probability_of_all else random.sample(names, random.randint(1, len(names)))
 
 
-def _restart(*nodes: Coordinator | SimulatedConsumer) -> None:
+def _restart(*nodes: Coordinator | SimulatedConsumer | KafkaConsumer) -> None:
     for node in nodes:
         if not node.process.alive:
             node.start()
