@@ -15,7 +15,7 @@ import pyarrow as pa
 from rayqueue.actors.kafka.partitions import LocalPartitions, json_codec, topic_key
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.coordination.metadata import Topic
-from rayqueue.errors import OffsetOutOfRange, RayQueueError
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
 from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
@@ -224,11 +224,8 @@ def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: 
     runs, size, leader_epoch = list(runs), 0, NO_EPOCH
     # A batch that fills the rest of the limit would cost as much as the first one, and most of it would be cut off.
     while not batches or (runs and size < limit // 2):
-        if not runs:
-            found = log.read(offset, max(1, limit), end)
-            if found is None:
-                break
-            runs = records.read_runs(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, offset)
+        if not runs and not (runs := _read_runs(log, offset, end, limit)):
+            break
         run = runs.pop(0)
         leader_epoch, count = run.leader_epoch, 0
         if len(run.offsets):
@@ -244,6 +241,19 @@ def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: 
     if not batches and leader_epoch != NO_EPOCH:
         batches.append(records.write_empty_batch(offset, leader_epoch))
     return _Converted(b"".join(batches), offset, runs)
+
+
+def _read_runs(log: Log, offset: int, end: int, max_bytes: int) -> list[RecordRun]:
+    """Reads and decodes batches from `offset` on. A corrupt batch raises an error only if it is the first one."""
+    found = log.read(offset, max(1, max_bytes), end)
+    if found is None:
+        return []
+    try:
+        return records.read_runs(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, offset)
+    except CorruptRecord as error:
+        if error.offset is None or not offset < error.offset < end:
+            raise
+        return _read_runs(log, offset, error.offset, max_bytes)
 
 
 def _write_batch(topic: Topic, run: RecordRun, max_bytes: int) -> tuple[bytes, int]:

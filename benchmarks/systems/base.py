@@ -43,13 +43,15 @@ class System(ABC):
     Attributes:
         name: `RAYQUEUE` or `KAFKA`.
         brokers: The number of brokers.
-        clients: The factory for producers and consumers.
+        clients: The factory for the system's own producers and consumers.
+        kafka_clients: The factory for confluent-kafka's producers and consumers.
     """
 
-    def __init__(self, name: str, brokers: int, clients: Clients) -> None:
+    def __init__(self, name: str, brokers: int, clients: Clients, kafka_clients: Clients | None = None) -> None:
         self.name = name
         self.brokers = brokers
         self.clients = clients
+        self.kafka_clients = kafka_clients or clients
         self._topic_numbers = itertools.count()
 
     @contextlib.contextmanager

@@ -123,9 +123,14 @@ class KafkaReader:
 
 @dataclass(frozen=True)
 class KafkaClients:
-    """Creates confluent-kafka clients. Settings have librdkafka's names."""
+    """Creates confluent-kafka clients. Settings have librdkafka's names.
+
+    Attributes:
+        token: The client token of a rayqueue cluster that requires one.
+    """
 
     bootstrap_servers: str
+    token: str | None = None
 
     @contextlib.contextmanager
     def writer(self, topic: str, settings: Settings) -> Iterator[KafkaWriter]:
@@ -138,4 +143,8 @@ class KafkaClients:
             yield reader
 
     def _settings(self, settings: Settings) -> Settings:
-        return {"bootstrap.servers": self.bootstrap_servers, "socket.nagle.disable": True, "log_level": 2, **settings}
+        common = {"bootstrap.servers": self.bootstrap_servers, "socket.nagle.disable": True, "log_level": 2}
+        if self.token:
+            common |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+            common |= {"sasl.username": "benchmark", "sasl.password": self.token}
+        return {**common, **settings}

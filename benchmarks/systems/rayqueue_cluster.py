@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import rayqueue
 from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
+from benchmarks.systems.kafka_clients import KafkaClients
 from rayqueue.perf.clients import RayqueueReader, RayqueueWriter
 
 if TYPE_CHECKING:
@@ -53,7 +54,8 @@ class RayqueueSystem(System):
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient, nodes: list[Node], brokers: int) -> None:
         self.connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
-        super().__init__(RAYQUEUE, brokers, RayqueueClients(self.connection, mapped_reads=brokers == 1))
+        clients = RayqueueClients(self.connection, mapped_reads=brokers == 1)
+        super().__init__(RAYQUEUE, brokers, clients, KafkaClients(cluster.bootstrap_servers, cluster.token))
         self._cluster = cluster
         self._admin = admin
         self._nodes = {node.id: node for node in nodes}

@@ -23,6 +23,8 @@ WORKLOADS: list[Workload] = [
     idle.WORKLOAD,
     records.PRODUCE,
     records.CONSUME,
+    records.KAFKA_PRODUCE,
+    records.KAFKA_CONSUME,
     batches.PRODUCE_RF1,
     batches.PRODUCE_FSYNC,
     batches.CONSUME,

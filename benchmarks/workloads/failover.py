@@ -2,7 +2,7 @@
 
 A producer sends one record at a time while one of two faults occurs:
 
-* The leader's process is killed with SIGKILL.
+* The leader's process is killed with SIGKILL. rayqueue is measured with its own producer and with confluent-kafka.
 * All processes of the leader's broker are frozen with SIGSTOP. This simulates a black-holed node: connections stay
   open and requests get no response. Unlike on a black-holed node, the kernel still acknowledges TCP segments, and
   rayqueue's coordinator keeps running.
@@ -29,6 +29,9 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload
 
 KILLED = Metric("failover_killed", "Longest time without an ack, leader killed", "s", target=0.3)
 FROZEN = Metric("failover_frozen", "Longest time without an ack, broker frozen (SIGSTOP)", "s", target=3.0)
+KILLED_KAFKA_CLIENT = Metric(
+    "failover_killed_kafka_client", "Longest time without an ack for confluent-kafka, leader killed", "s", target=2.0
+)
 
 _ACKS_AROUND_FAULT = 50
 _PRODUCER_SETTINGS: dict[str, Settings] = {
@@ -72,14 +75,17 @@ def _steady_producer(clients: Clients, topic: str, settings: Settings) -> Iterat
 
 def _measure(session: Session, system: System, topic: str, fault: Metric) -> float:
     system.wait_until_in_sync(topic)
-    if fault is KILLED:
+    if fault is not FROZEN:
         node, pid = system.leader_process(topic)
         pids, number = [pid], signal.SIGKILL
     else:
         node, pids = system.leader_broker_processes(topic)
         number = signal.SIGSTOP
     worker = session.worker(session.node_apart_from(node))
-    with worker.prepare(_steady_producer, system.clients, topic, _PRODUCER_SETTINGS[system.name]) as longest_gap:
+    clients, settings = system.clients, _PRODUCER_SETTINGS[system.name]
+    if fault is KILLED_KAFKA_CLIENT:
+        clients, settings = system.kafka_clients, _PRODUCER_SETTINGS[KAFKA]
+    with worker.prepare(_steady_producer, clients, topic, settings) as longest_gap:
         try:
             node.run(host.send_signal, pids, number)
             return float(longest_gap())
@@ -90,7 +96,7 @@ def _measure(session: Session, system: System, topic: str, fault: Metric) -> flo
 
 def run(session: Session) -> dict[Metric, Figure]:
     ours, *peers = session.systems(brokers=3)
-    faults = (FROZEN, KILLED)
+    faults = (FROZEN, KILLED, KILLED_KAFKA_CLIENT)
     try:
         with ours.topic() as topic:
             figures = session.repeat(lambda: {fault: _measure(session, ours, topic, fault) for fault in faults})
@@ -98,13 +104,16 @@ def run(session: Session) -> dict[Metric, Figure]:
         for kafka in peers:
             # The killed broker is not restarted, so that fault comes last and the topic is not deleted.
             kafka.create_topic("failover", 1, {"min.insync.replicas": 2})
-            for fault in faults:
+            for fault in (FROZEN, KILLED):
                 session.log(f"  Kafka: {fault.title}")
                 gap = _measure(session, kafka, "failover", fault)
                 figures[fault] = Figure(figures[fault].values, KAFKA, [gap])
+            figures[KILLED_KAFKA_CLIENT] = Figure(
+                figures[KILLED_KAFKA_CLIENT].values, KAFKA, figures[KILLED].peer_values
+            )
         return figures
     finally:
         session.stop_clusters()
 
 
-WORKLOAD = Workload("failover", [KILLED, FROZEN], run)
+WORKLOAD = Workload("failover", [KILLED, FROZEN, KILLED_KAFKA_CLIENT], run)

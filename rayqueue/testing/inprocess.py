@@ -363,6 +363,7 @@ class InProcessCluster:
             "data_dir": str(self.data_dir),
             "listen_host": HOST,
             "advertised_host": HOST,
+            "token": self._config.token,
             "member_token": self._member_token,
             "node_id": f"node-{node}",
         }

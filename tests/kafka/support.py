@@ -10,6 +10,7 @@ from contextlib import closing
 from typing import Any
 
 import confluent_kafka
+import google_crc32c
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
@@ -103,6 +104,12 @@ def build_batch(
     for offset, value in enumerate(values):
         builder.append(offset, timestamp, key, value, list(headers))
     return bytes(builder.build())
+
+
+def replace_payload(batch: bytes, payload: bytes | None = None, attributes: int = 0) -> bytes:
+    """Returns a batch with other record bytes and attributes, and with a length and a CRC that match them."""
+    checked = struct.pack(">h", attributes) + batch[23:61] + (batch[61:] if payload is None else payload)
+    return struct.pack(">qiibI", 0, len(checked) + 9, -1, 2, google_crc32c.value(checked)) + checked
 
 
 def parse_batches(data: Any) -> list[Any]:

@@ -1,0 +1,165 @@
+"""The conversion of Kafka's record batches, compared with kafka-python and fuzzed."""
+
+from __future__ import annotations
+
+import random
+import struct
+
+import google_crc32c
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from kafka.record.default_records import DefaultRecordBatchBuilder
+
+from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.protocol.kafka import records
+from rayqueue.protocol.kafka.records import RecordRun
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS
+from tests.kafka.support import build_batch, parse_batches, parse_records, replace_payload
+
+NOW_MS = 123_456
+LIMIT = 1 << 20
+
+blobs = st.none() | st.binary(max_size=8) | st.sampled_from([63, 64, 8191, 8192]).map(bytes)
+headers = st.lists(st.tuples(st.text(max_size=4), blobs), max_size=3)
+rows = st.lists(st.tuples(blobs, blobs, headers, st.integers(0, MAX_TIMESTAMP_MS)), min_size=1, max_size=20)
+
+
+def read(data: bytes) -> records.KafkaRecords:
+    batch = records.read_batch(memoryview(data))
+    return records.read_records(batch, records.decompress(batch, LIMIT), NOW_MS)
+
+
+def to_arrow(parsed: records.KafkaRecords) -> pa.RecordBatch:
+    batch = pa.record_batch([*records.default_columns(parsed), parsed.timestamps], schema=DEFAULT_SCHEMA)
+    batch.validate(full=True)
+    return batch
+
+
+def write(batch: pa.RecordBatch, offsets, max_bytes: int = 1 << 30) -> tuple[bytes, int]:
+    run = RecordRun(batch, np.array(offsets), offsets[-1] + 3, 7, False)
+    return records.write_batch(run, *batch.columns[:3], max_bytes)
+
+
+def as_rows(parsed) -> list[tuple]:
+    return [(record.key, record.value, record.headers, record.timestamp) for record in parsed]
+
+
+@given(rows, st.data())
+def test_records_survive_the_conversion_to_arrow_and_back(rows, data):
+    builder = DefaultRecordBatchBuilder(2, 0, False, -1, -1, -1, 1 << 30)
+    for offset, (key, value, pairs, timestamp) in enumerate(rows):
+        builder.append(offset, timestamp, key, value, pairs)
+    batch = to_arrow(read(bytes(builder.build())))
+
+    start = data.draw(st.integers(0, len(rows) - 1))
+    offsets = [10**12 + 1000 * row for row in range(start, len(rows))]
+    encoded, count = write(batch.slice(start), offsets)
+
+    (written,) = parse_batches(encoded)
+    assert (count, written.leader_epoch, written.next_offset) == (len(offsets), 7, offsets[-1] + 3)
+    assert as_rows(parse_records(encoded)) == rows[start:]
+    assert [record.offset for record in parse_records(encoded)] == offsets
+
+
+@pytest.mark.parametrize(("max_bytes", "count"), [(0, 1), (61 + 2 * 107 + 5, 2), (1 << 20, 5)])
+def test_written_batch_stops_at_the_limit_but_has_at_least_one_record(max_bytes, count):
+    encoded, written = write(to_arrow(read(build_batch([bytes(100)] * 5))), [0, 2, 4, 6, 8], max_bytes)
+    assert (written, len(parse_records(encoded))) == (count, count)
+    assert parse_batches(encoded)[0].next_offset == (11 if count == 5 else 2 * count)
+
+
+def test_bytes_and_headers_under_a_null_are_not_written():
+    def with_first_row_null(array: pa.Array) -> pa.Array:
+        buffers = [pa.py_buffer(b"\x02"), *array.buffers()[1 : array.type.num_buffers]]
+        children = [array.values] if array.type == HEADERS_TYPE else None
+        return pa.Array.from_buffers(array.type, 2, buffers, children=children)
+
+    columns = [pa.array([b"a", b"b"]), pa.array([b"c", b"d"]), pa.array([[("x", b"1")], [("y", b"2")]], HEADERS_TYPE)]
+    batch = pa.record_batch([*map(with_first_row_null, columns), [5, 6]], schema=DEFAULT_SCHEMA)
+    assert as_rows(parse_records(write(batch, [0, 1])[0])) == [(None, None, [], 5), (b"b", b"d", [("y", b"2")], 6)]
+
+
+def test_record_without_a_timestamp_gets_the_current_time():
+    assert read(build_batch([b"v"], timestamp=-1)).timestamps == [NOW_MS]
+
+
+def xerial(*blocks: bytes) -> bytes:
+    compressed = [pa.compress(block, "snappy", asbytes=True) for block in blocks]
+    return (
+        b"\x82SNAPPY\0" + struct.pack(">ii", 1, 1) + b"".join(struct.pack(">i", len(one)) + one for one in compressed)
+    )
+
+
+def compressed_batch(values: list[bytes], codec: str) -> bytes:
+    plain = build_batch(values)
+    payload = plain[records.HEADER_SIZE :]
+    if codec == "xerial":
+        return replace_payload(plain, xerial(payload[:50], payload[50:]), records.CODECS.index("snappy"))
+    return replace_payload(plain, pa.compress(payload, codec, asbytes=True), records.CODECS.index(codec))
+
+
+ALL_CODECS = pytest.mark.parametrize("codec", ["gzip", "snappy", "xerial", "lz4", "zstd"])
+
+
+@ALL_CODECS
+def test_compressed_batch_is_read_up_to_the_limit(codec):
+    values = [b"%d" % number * 30 for number in range(100)]
+    assert read(compressed_batch(values, codec)).values == values
+    with pytest.raises(RecordTooLarge):
+        read(compressed_batch([bytes(LIMIT)], codec))
+
+
+@pytest.mark.parametrize(
+    ("data", "error"),
+    [
+        (b"", CorruptRecord),
+        (build_batch([b"v"])[:-1], CorruptRecord),
+        (build_batch([b"v"])[:-1] + b"\x01", CorruptRecord),
+        (build_batch([b"v"]) * 2, InvalidRecord),
+        (build_batch([b"v"])[:16] + b"\x01" + build_batch([b"v"])[17:], InvalidRecord),
+        (replace_payload(build_batch([b"v"]), b""), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), build_batch([b"v", b"w"])[61:]), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), b"\xff" * 20), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), attributes=5), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), attributes=records.TRANSACTIONAL), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), attributes=1), CorruptRecord),
+        (replace_payload(build_batch([b"v"], headers=[("ab", b"")]).replace(b"ab", b"\xff\xfe")), InvalidRecord),
+        (build_batch([b"v"], producer=(1, 0, -1)), InvalidRecord),
+        (build_batch([b"v"], timestamp=-2), InvalidRecord),
+        (build_batch([b"v"], timestamp=MAX_TIMESTAMP_MS + 1), InvalidRecord),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_invalid_batch_is_rejected(data, error):
+    with pytest.raises(error):
+        read(data)
+
+
+@pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "xerial", "lz4", "zstd"])
+def test_mutated_batch_with_a_valid_crc_is_converted_or_rejected(codec, soak):
+    rng = random.Random(codec)
+    values = [rng.randbytes(size) for size in (0, 5, 70, 200)]
+    original = (
+        build_batch(values, key=b"k", headers=[("h", b"1"), ("i", None)])
+        if codec == "none"
+        else compressed_batch(values, codec)
+    )
+    accepted = 0
+    for _ in range((3_000 if codec == "none" else 400) * soak):
+        mutated = bytearray(original)
+        for _ in range(rng.randint(1, 3)):
+            at = rng.randrange(21, len(mutated))
+            mutated[at : at + rng.choice([1, 1, 1, 5])] = rng.choice([b"", b"\xff" * 5, b"\0", rng.randbytes(1)])
+        struct.pack_into(">i", mutated, 8, len(mutated) - 12)
+        struct.pack_into(">I", mutated, 17, google_crc32c.value(bytes(mutated[21:])))
+        try:
+            parsed = read(bytes(mutated))
+        except (CorruptRecord, InvalidRecord, RecordTooLarge):
+            continue
+        accepted += 1
+        encoded, _ = write(to_arrow(parsed), list(range(len(parsed.values))))
+        assert [record.value for record in parse_records(encoded)] == parsed.values
+    assert accepted
