@@ -72,7 +72,7 @@ class Broker(BrokerActor):
         self.server.register(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
         self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
-        serve_kafka_clients(self, self._cluster, None)
+        serve_kafka_clients(self, self._cluster)
         self.start()
 
     # Starting and stopping

@@ -22,7 +22,11 @@ import pyarrow as pa
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.cluster_service import ClusterService
 from rayqueue.actors.data_files import open_private, read_json, write_json
+from rayqueue.actors.kafka.fetch import FetchApi
 from rayqueue.actors.kafka.handlers import serve_kafka_clients
+from rayqueue.actors.kafka.log_apis import LogApis
+from rayqueue.actors.kafka.partitions import LocalPartitions
+from rayqueue.actors.kafka.produce import ProduceApi
 from rayqueue.actors.options import BrokerOptions, ProcessReport
 from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import BrokerNotAvailable, StorageError
@@ -113,7 +117,7 @@ class PartitionReplica(BrokerActor):
         manager.unclean_start = state.unclean
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
-        serve_kafka_clients(self, ClusterService(self), manager)
+        self._serve_kafka_clients(manager)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
         registration = RegisterReplicaActor(
@@ -131,6 +135,12 @@ class PartitionReplica(BrokerActor):
         await self.retry(lambda: self.run_blocking(self._lock_pool))
         self._serving = True
         self.on_metadata(self.metadata.state, [], self.metadata.index, True)
+
+    def _serve_kafka_clients(self, manager: ReplicaManager) -> None:
+        server, partitions = serve_kafka_clients(self, ClusterService(self)), LocalPartitions(manager, self.metadata)
+        ProduceApi(server, partitions)
+        FetchApi(server, partitions)
+        LogApis(server, partitions)
 
     def registered_incarnation(self, state: ClusterState) -> str | None:
         actor = state.replica_actors.get((self.options.broker_id, self.slot))

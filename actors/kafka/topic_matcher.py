@@ -11,8 +11,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Sequence
 
-import pyarrow as pa
-
 from rayqueue.protocol.kafka.apis import InvalidRegularExpression
 from rayqueue.protocol.kafka_groups import MAX_REGEX_CHARACTERS
 
@@ -51,7 +49,9 @@ class TopicMatcher:
 
 def match_topics(regex: str, topics: Sequence[str]) -> list[str]:
     """Computes the result of `TopicMatcher.match` on the calling thread."""
-    import pyarrow.compute as pc  # Only a cluster with such consumers pays for the import.
+    # Only a process that serves such consumers pays for these imports.
+    import pyarrow as pa
+    import pyarrow.compute as pc
 
     if len(regex) > MAX_REGEX_CHARACTERS:
         raise InvalidRegularExpression(f"A regular expression may have at most {MAX_REGEX_CHARACTERS} characters.")
