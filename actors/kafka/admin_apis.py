@@ -338,6 +338,11 @@ class AdminApis:
 
         async def alter(resource: Message) -> Message:
             kind, name = _resource_key(resource)
+            # Brokers have no dynamic settings to delete, but `kafka-reassign-partitions` always deletes its throttles.
+            if kind == Resource.BROKER and all(
+                one.get("config_operation") == Operation.DELETE for one in resource["configs"]
+            ):
+                return {}
             if kind != Resource.TOPIC:
                 raise ProtocolError("Only topic settings can be changed. Pass broker settings to `rayqueue start`.")
             state = await calls.current_state()
@@ -532,7 +537,8 @@ def _changed_settings(state: ClusterState, topic: Topic, entries: list[Message])
         if operation == Operation.SET:
             changes[name] = _value_of(entry)
         elif operation == Operation.DELETE:
-            changes[name] = None
+            if TopicConfig.find(name):  # A setting that rayqueue lacks is never set.
+                changes[name] = None
         elif operation not in (Operation.APPEND, Operation.SUBTRACT):
             raise ProtocolError(f"The operation {operation} for the setting {name!r} is unknown.")
         elif name not in _LIST_SETTINGS:

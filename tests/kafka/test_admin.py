@@ -203,6 +203,8 @@ def test_alter_configs(env):
     for invalid in [(SET, "preallocate", "true"), (APPEND, "segment.ms", "1"), (SUBTRACT, "cleanup.policy", "compact")]:
         assert alter(connection, name, (SET, "flush.ms", "1"), invalid) == KafkaError.INVALID_CONFIG
     assert alter(connection, "0", (SET, "num.partitions", "2"), kind=BROKER) == KafkaError.INVALID_REQUEST
+    assert alter(connection, "0", (DELETE, "leader.replication.throttled.rate", None), kind=BROKER) == 0
+    assert alter(connection, name, (DELETE, "leader.replication.throttled.replicas", None)) == 0
     assert overrides(connection, name) == {"cleanup.policy": "compact"}
 
     assert alter(connection, name, (SET, "retention.ms", "7"), api=apis.ALTER_CONFIGS) == 0
