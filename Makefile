@@ -7,6 +7,7 @@
 #   make test-slow       Run the slow tests, including the documentation examples
 #   make test-asyncio    Run the acceptance tests with the asyncio clients (part of test-slow)
 #   make test-multihost  Run the tests on several hosts in network namespaces (requires root)
+#   make compat          Run Kafka's tools and outside client suites (requires Java, Maven, Go and Node.js)
 #   make coverage        Measure the test coverage of the state machines
 #   make soak            Run long randomized, crash and simulation tests
 #   make chaos           Inject random faults into a cluster on Ray
@@ -38,7 +39,7 @@ BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
 TUTORIAL := $(VENV)/.installed-tutorial
 
-.PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost coverage soak chaos chaos-check
+.PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
 .PHONY: bench bench-multihost lint format types wheel clean distclean
 
 help:
@@ -109,18 +110,22 @@ test-asyncio: $(DEV)
 test-multihost: $(DEV)
 	$(BIN)/python -m pytest -m multihost tests/multihost $(ARGS)
 
+# ARGS="-k franz_go" selects a suite. The first run installs the suites in ~/.cache/rayqueue-compat.
+compat: $(DEV)
+	$(BIN)/python -m pytest -m compat --verbose --timeout 900 tests/compat $(ARGS)
+
 CORES := client coordination groups replication
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) \
 	  tests/scenarios tests/simulation tests/wire $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 
-# Runs every test except the chaos suite, then SEEDS simulations starting at SEED. RAYQUEUE_SOAK multiplies the number
+# Runs every test except the chaos and compatibility suites, then SEEDS simulations starting at SEED. RAYQUEUE_SOAK multiplies the number
 # of examples in randomized tests. A failed simulation prints the command that reproduces it.
 SEED ?= 1
 SEEDS ?= 5000
 soak: $(TUTORIAL)
-	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "" --ignore tests/chaos $(ARGS)
+	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "not compat" --ignore tests/chaos $(ARGS)
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
 
 # Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk

@@ -8,14 +8,16 @@ import re
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 VERSION = "4.3.0"
 MIN_JAVA_VERSION = 17
 DEFAULT_CACHE_DIR = Path("~/.cache/rayqueue-benchmarks")
+BROKER_ARTIFACTS = ("kafka_2.13",)
 
 # Kafka logs nothing without an SLF4J binding, not even the reason why it failed to start.
-_POM = f"""\
+_POM = """\
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>rayqueue.benchmarks</groupId>
@@ -23,15 +25,16 @@ _POM = f"""\
   <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
-    <dependency>
-      <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{VERSION}</version>
-    </dependency>
+    {dependencies}
     <dependency>
       <groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version>
     </dependency>
   </dependencies>
 </project>
 """
+_DEPENDENCY = (
+    "<dependency><groupId>org.apache.kafka</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
+)
 
 
 def java_executable() -> str | None:
@@ -67,8 +70,10 @@ def missing_requirement(cache_dir: Path) -> str | None:
     return None
 
 
-def install(cache_dir: Path) -> None:
-    """Downloads the jar files. The directory gets its final name only when it is complete.
+def install(cache_dir: Path, artifacts: Sequence[str] = BROKER_ARTIFACTS) -> None:
+    """Downloads the jar files of Kafka's Maven artifacts and of their dependencies.
+
+    The directory gets its final name only when it is complete. Use one cache directory for each list of artifacts.
 
     Raises:
         RuntimeError: Maven failed.
@@ -79,7 +84,8 @@ def install(cache_dir: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_installed(cache_dir):
             return  # Another run downloaded the files while this one waited for the lock.
-        Path(staging, "pom.xml").write_text(_POM)
+        dependencies = "".join(_DEPENDENCY.format(artifact, VERSION) for artifact in artifacts)
+        Path(staging, "pom.xml").write_text(_POM.format(dependencies=dependencies))
         command = ["mvn", "--batch-mode", "--quiet", "--strict-checksums", "dependency:copy-dependencies"]
         command += ["-DincludeScope=runtime", "-DoutputDirectory=jars"]
         maven = subprocess.run(command, cwd=staging, capture_output=True, text=True, check=False)

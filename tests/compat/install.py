@@ -1,0 +1,169 @@
+"""Installs the outside suites and clients from the package registries into a cache directory.
+
+Each function installs one suite on its first call and returns where it is. `RAYQUEUE_COMPAT_CACHE` selects the cache.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from benchmarks.systems import kafka_install
+
+CACHE_DIR = Path(os.environ.get("RAYQUEUE_COMPAT_CACHE", "~/.cache/rayqueue-compat")).expanduser()
+
+KAFKA_ARTIFACTS = ("kafka_2.13", "kafka-tools", "kafka-streams", "connect-runtime", "connect-file", "connect-json")
+KAFKA_PYTHON = "kafka-python==3.0.13"
+PYTHON_PACKAGES = (
+    "aiokafka==0.15.0",
+    "cramjam==2.15.1",
+    "lz4==4.4.5",
+    "pytest==9.2.0",
+    "pytest-timeout==2.4.0",
+    "python-snappy==0.7.3",
+    "setuptools>=77",
+    "zstandard==0.26.0",
+)
+FRANZ_GO = "github.com/twmb/franz-go@v1.22.4"
+KAFKAJS = "kafkajs@2.2.4"
+CONDA_KCAT = "kafkacat=1.7.1"
+
+# The fixtures replace this with a function that writes to the terminal.
+report_progress: Callable[[str], None] = print
+
+
+@functools.cache
+def java() -> list[str]:
+    """Returns the command that starts a JVM with Kafka's tools, Streams and Connect on its class path."""
+    if problem := kafka_install.missing_requirement(CACHE_DIR):
+        pytest.fail(f"{problem} On Debian or Ubuntu, run: sudo apt install default-jdk-headless maven", pytrace=False)
+    if not kafka_install.is_installed(CACHE_DIR):
+        report_progress(f"Installing Kafka {kafka_install.VERSION} in {CACHE_DIR}")
+        kafka_install.install(CACHE_DIR, KAFKA_ARTIFACTS)
+    return [
+        str(kafka_install.java_executable()),
+        # The programs run for a few seconds, so these options favour a fast start.
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+        "-cp",
+        f"{kafka_install.jar_directory(CACHE_DIR)}/*",
+    ]
+
+
+def python() -> Path:
+    """Returns the interpreter of a virtual environment with aiokafka, pytest and the compression libraries."""
+
+    def install(directory: Path) -> None:
+        _run([sys.executable, "-m", "venv", "."], directory)
+        _run(["bin/python", "-m", "pip", "install", *PYTHON_PACKAGES], directory)
+
+    return _cached("python", PYTHON_PACKAGES, install) / "bin/python"
+
+
+def kafka_python() -> Path:
+    """Returns the directory of kafka-python's source distribution, which contains its tests."""
+    pip = [python(), "-m", "pip"]
+
+    def install(directory: Path) -> None:
+        _run([*pip, "download", "--no-deps", "--no-build-isolation", "--no-binary", ":all:", KAFKA_PYTHON], directory)
+        with tarfile.open(next(directory.glob("*.tar.gz"))) as archive:
+            archive.extractall(directory, filter="data")
+        next(directory.glob("*/")).rename(directory / "source")
+
+    return _cached("kafka-python", [KAFKA_PYTHON], install) / "source"
+
+
+def franz_go() -> Path:
+    """Returns a directory with the sources of franz-go's package `kgo` in `source`, and its tests in `kgo.test`."""
+
+    def install(directory: Path) -> None:
+        _require("go", "Install Go 1.26 or later from https://go.dev/dl/.")
+        module = json.loads(_run(["go", "mod", "download", "-json", FRANZ_GO], directory))
+        package = Path(module["Dir"], "pkg/kgo")
+        _run(["go", "test", "-c", "-vet=off", "-o", directory / "kgo.test"], package)
+        (directory / "source").mkdir()
+        for file in package.glob("*_test.go"):
+            shutil.copyfile(file, directory / "source" / file.name)
+
+    return _cached("franz-go", [FRANZ_GO], install)
+
+
+def node() -> list[str]:
+    """Returns the command that starts Node.js with kafkajs on its module path."""
+    advice = "Install Node.js and npm. On Debian or Ubuntu, run: sudo apt install nodejs npm"
+    _require("node", advice)
+
+    def install(directory: Path) -> None:
+        _require("npm", advice)
+        _run(["npm", "install", "--prefix", ".", "--ignore-scripts", "--no-audit", KAFKAJS], directory)
+
+    return ["env", f"NODE_PATH={_cached('kafkajs', [KAFKAJS], install)}/node_modules", "node"]
+
+
+def kcat() -> list[str]:
+    """Returns the command that starts kcat. It comes from `PATH`, from Debian's packages, or from conda-forge."""
+    if shutil.which("kcat"):
+        return ["kcat"]
+
+    def unpack_debian_packages(directory: Path) -> None:
+        plan = _run(["apt-get", "install", "--simulate", "--no-install-recommends", "kcat"], directory)
+        _run(["apt-get", "download", *re.findall(r"^Inst (\S+)", plan, re.MULTILINE)], directory)
+        for package in directory.glob("*.deb"):
+            _run(["dpkg-deb", "--extract", package, "."], directory)
+
+    def install_from_conda_forge(directory: Path) -> None:
+        _require("micromamba", "Install kcat with your system's package manager, or install micromamba.")
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        _run(["micromamba", "create", "--yes", "--prefix", directory / "usr", *channel, CONDA_KCAT], directory)
+
+    if _apt_has("kcat"):
+        directory = _cached("kcat", ["kcat"], unpack_debian_packages)
+    else:
+        directory = _cached("kcat", [CONDA_KCAT], install_from_conda_forge)
+    libraries = os.pathsep.join(map(str, directory.glob("usr/lib/*-linux-*")))
+    return ["env", f"LD_LIBRARY_PATH={libraries}", str(directory / "usr/bin/kcat")]
+
+
+@functools.cache
+def _apt_has(package: str) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        return subprocess.run(["apt-cache", "show", package], capture_output=True, check=False).returncode == 0
+    return False
+
+
+def _cached(name: str, versions: Sequence[str], install: Callable[[Path], None]) -> Path:
+    """Returns the directory of a suite. Calls `install` on an empty directory unless an earlier call has succeeded."""
+    directory = CACHE_DIR / f"{name}-{hashlib.sha256(' '.join(versions).encode()).hexdigest()[:8]}"
+    if not (directory / "installed").exists():
+        report_progress(f"Installing {', '.join(versions)} in {directory}")
+        if directory.exists():
+            shutil.rmtree(directory)
+        directory.mkdir(parents=True)
+        install(directory)
+        (directory / "installed").touch()
+    return directory
+
+
+def _require(program: str, advice: str) -> None:
+    if shutil.which(program) is None:
+        pytest.fail(f"This suite requires {program}, which is not on PATH. {advice}", pytrace=False)
+
+
+def _run(command: Sequence[str | Path], directory: Path) -> str:
+    result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        pytest.fail(f"Failed to run {' '.join(map(str, command))}:\n{result.stdout}{result.stderr}", pytrace=False)
+    return result.stdout

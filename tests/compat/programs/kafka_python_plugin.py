@@ -1,0 +1,42 @@
+"""A pytest plugin that connects kafka-python's integration tests to a running cluster.
+
+The tests normally start a Kafka broker for each security protocol. With this plugin, they get the cluster that the
+environment variable `COMPAT_CLUSTER` describes.
+"""
+
+import json
+import os
+import sys
+import types
+from unittest import mock
+
+import kafka
+
+# The source distribution lacks `test/__init__.py`, and `test/service.py`, which manages the broker's process.
+sys.modules["test"] = types.ModuleType("test")
+sys.modules["test"].__path__ = [os.path.abspath("test")]
+sys.modules["test.service"] = mock.Mock()
+
+from test.integration.fixtures import KafkaFixture, client_params  # noqa: E402
+
+
+class RunningCluster(KafkaFixture):
+    def start(self):
+        """Does nothing, because the cluster is already running."""
+
+    def get_topic_names(self):
+        with kafka.KafkaAdminClient(**client_params(self)) as admin:
+            return admin.list_topics()
+
+
+def connect(broker_id, transport="PLAINTEXT", sasl_mechanism=None, tmp_dir=None, partitions=4):
+    cluster = json.loads(os.environ["COMPAT_CLUSTER"])
+    host, port = cluster["address"].split(":")
+    options = {"transport": transport, "sasl_mechanism": sasl_mechanism, "partitions": partitions}
+    broker = RunningCluster(host, int(port), broker_id, external=True, **options)
+    broker.broker_password = cluster["token"]
+    broker.ssl_dir = cluster["ssl_dir"]
+    return broker
+
+
+KafkaFixture.instance = connect

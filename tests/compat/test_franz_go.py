@@ -1,0 +1,78 @@
+"""Runs those tests of franz-go's package `kgo` that use a broker."""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+
+from tests.compat import install
+from tests.compat.harness import SHARE_GROUPS, TRANSACTIONS, Cluster, listed_tests, run
+
+pytestmark = pytest.mark.compat
+
+ALLOWED = [
+    "Test848RegexBrokerResolves",
+    "TestAddRemovePartitions",
+    "TestClient_Produce",
+    "TestClient_ProduceLargeMessages",
+    "TestConsumeMaxDecompressBatchBytes",
+    "TestConsumeRegex",
+    "TestConsumeTopicRetrieval",
+    "TestConsumeTopicRetrieval_Many",
+    "TestDirectPartitionPurge",
+    "TestGroupETL",
+    "TestGroupSimple",
+    "TestHookPollStart",
+    "TestIssue1034",
+    "TestIssue325",
+    "TestIssue337",
+    "TestIssue434",
+    "TestIssue523",
+    "TestIssue648",
+    "TestIssue769",
+    "TestIssue810",
+    "TestIssue831",
+    "TestIssue865",
+    "TestIssueFetchLargerThanBrokerMaxReadBytes",
+    "TestIssueProduceBrokerTooOldFailsRecords",
+    "TestIssueProduceSyncManualPartitionNegativeDoesNotPanic",
+    "TestPauseIssue489",
+    "TestPauseIssueOct2023",
+    "TestPing",
+    "TestPooling",
+    "TestUnknownGroupOffsetFetchPinned",
+]
+EXCLUDED = {
+    "TestConsumeRegexShareSkipsInternal": SHARE_GROUPS,
+    "TestShareGroup": SHARE_GROUPS,
+    "TestShareGroupAckOnClose": SHARE_GROUPS,
+    "TestShareGroupETL": SHARE_GROUPS,
+    "TestShareGroupOffsetsAdmin": SHARE_GROUPS,
+    "TestTxnEtl": TRANSACTIONS,
+}
+
+
+def broker_tests() -> list[str]:
+    """Returns the tests that directly or indirectly call `getSeedBrokers`, which reads the address of the cluster."""
+    source = "\n".join(file.read_text() for file in (install.franz_go() / "source").iterdir())
+    functions = re.findall(r"^func (\w+)\((.*?)(?=^func |\Z)", source, re.MULTILINE | re.DOTALL)
+    calls = {name: set(re.findall(r"(\w+)\(", body)) for name, body in functions}
+    callers = {"getSeedBrokers"}
+    while more := {name for name, called in calls.items() if called & callers} - callers:
+        callers |= more
+    return [name for name in callers if name.startswith("Test")]
+
+
+def test_every_test_is_listed() -> None:
+    assert sorted(broker_tests()) == sorted([*ALLOWED, *EXCLUDED])
+
+
+@pytest.mark.parametrize("name", listed_tests(ALLOWED, EXCLUDED))
+def test_suite(name: str, cluster: Cluster) -> None:
+    settings = {"KGO_SEEDS": cluster.bootstrap_servers, "KGO_TEST_RF": "3", "KGO_TEST_RECORDS": "2000"}
+    command = [install.franz_go() / "kgo.test", "-test.v", f"-test.run=^{name}$"]
+    output = run(command, env={**os.environ, **settings}).stdout
+    assert f"--- PASS: {name} " in output
+    assert re.findall(r"--- SKIP: (\S+)", output) == []
