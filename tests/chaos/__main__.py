@@ -9,38 +9,37 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.chaos.clients import ROLES
 from tests.chaos.interruption import STATUS, Interrupted, Interruption
 from tests.chaos.nemesis import FAULTS
 from tests.chaos.run import PLANTED, Settings, run
 
 
 def say(text: str) -> None:
-    """Progress, for who watches."""
+    """Prints a progress message."""
     print(text, file=sys.stderr, flush=True)
 
 
 def arguments() -> argparse.ArgumentParser:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
-    parser.add_argument(
-        "seed", type=int, help="decides which faults come when, and what they hit where there is a choice"
+    add = parser.add_argument
+    add("seed", type=int, help="Determines the order of the faults and their targets.")
+    add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
+    add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")
+    add(
+        "--clients",
+        choices=[*ROLES],
+        default="native",
+        help="With kafka, confluent-kafka produces, and consumes in classic and KIP-848 groups. Default: native.",
     )
-    parser.add_argument("--seconds", type=float, default=60.0, help="how long faults are drawn (default 60)")
-    parser.add_argument("--rounds", type=int, help="draw so many times instead")
-    parser.add_argument("--partitions", type=int, default=4, help="of the topic (default 4)")
-    parser.add_argument(
-        "--rate", type=float, default=80.0, help="values a second of each of two producers (default 80)"
-    )
-    parser.add_argument("--faults", default="", help=f"only these, by commas; there are {', '.join(FAULTS)}")
-    parser.add_argument("--direct", action="store_true", help="no proxy between processes, so no cut links")
-    parser.add_argument(
-        "--disk", type=int, default=0, metavar="MB", help="a small disk for one node, to be filled (root)"
-    )
-    parser.add_argument(
-        "--standbys", type=int, default=0, help="processes of each broker that stand by (default 0: faults last longer)"
-    )
-    parser.add_argument("--planted", default="", choices=[*PLANTED], help="a bug that the run must find")
-    parser.add_argument("--out", type=Path, help="keep report.json, histories and logs in this new directory")
+    add("--partitions", type=int, default=4, help="Number of partitions of the topic. Default: 4.")
+    add("--rate", type=float, default=80.0, help="Values that each producer sends per second. Default: 80.")
+    add("--faults", default="", help=f"Comma-separated faults to inject. Default: all of {', '.join(FAULTS)}.")
+    add("--direct", action="store_true", help="Connect the processes without a proxy. No links can then be cut.")
+    add("--disk", type=int, default=0, metavar="MB", help="Give one node a small disk that fills up. Requires root.")
+    add("--standbys", type=int, default=0, help="Number of standby replica actors of each broker. Default: 0.")
+    add("--planted", default="", choices=[*PLANTED], help="Plant a bug that the run must find.")
+    add("--out", type=Path, help="Keep report.json, the histories and the logs in this new directory.")
     return parser
 
 
@@ -73,6 +72,7 @@ def main() -> int:
         args.disk << 20,
         args.planted,
         args.standbys,
+        args.clients,
     )
     os.environ["RAYQUEUE_VALIDATE"] = "1"  # in all of Ray's processes, and in clients
     directory = args.out or Path(tempfile.mkdtemp(prefix="rayqueue-chaos-"))

@@ -1,7 +1,7 @@
-"""What histories must not show. Pure: no Ray, no clock, no files; the names are those of Jepsen's Kafka workload.
+"""Finds anomalies in the histories of a run. The names of the anomalies follow Jepsen's Kafka workload.
 
-Offsets are taken to have no holes (a topic without compaction or transactions), values to be unique. Whatever is
-unknown may have happened or not. What a group must not do is in `group_checker`.
+The checker assumes that values are unique and that the topic has no gaps in its offsets. An operation with an unknown
+outcome may or may not have happened. `group_checker` has the checks for consumer groups.
 """
 
 from __future__ import annotations
@@ -46,15 +46,18 @@ class _Seen:
 
 
 def check(events: Iterable[Event]) -> list[Anomaly]:
-    """Every anomaly of a run's histories; the events of one process must come in their order."""
+    """Returns all anomalies. The events of each process must be in order."""
     seen = _Seen()
     found: list[Anomaly] = []
-    polls, group = _Polls(found), GroupChecker()
+    polls = _Polls(found)
+    groups: dict[str | None, GroupChecker] = defaultdict(GroupChecker)
     for event in events:
         _collect(seen, event, found)
         polls.take(event)
-        group.take(event)
-    found += _writes(seen) + _reads(seen) + _sends(seen) + group.anomalies(seen.acked)
+        groups[event.group].take(event)
+    found += _writes(seen) + _reads(seen) + _sends(seen)
+    for name, group in groups.items():
+        found += [Anomaly(one.kind, f"group {name}: {one.text}") for one in group.anomalies(seen.acked)]
     return found
 
 
@@ -86,7 +89,7 @@ def _collect(seen: _Seen, event: Event, found: list[Anomaly]) -> None:
 
 
 class _Polls:
-    """Each consumer's position, from one `assign` to the next."""
+    """Checks that each consumer reads consecutive offsets, except after an `assign` or a rebalance of a partition."""
 
     def __init__(self, found: list[Anomaly]) -> None:
         self._found = found
@@ -95,7 +98,10 @@ class _Polls:
     def take(self, event: Event) -> None:
         if event.event == "assign":
             self._next[event.process] = {int(p): offset for p, offset in (event.offsets or {}).items()}
-        elif event.event == "read":
+        elif event.event == "given":
+            for partition in event.offsets or ():
+                self._next.get(event.process, {}).pop(int(partition), None)
+        elif event.event in ("read", "handled"):
             position = self._next.setdefault(event.process, {})
             for partition, offset, value in event.records or ():
                 expected = position.get(partition, offset)

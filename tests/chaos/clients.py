@@ -1,4 +1,4 @@
-"""The workload's processes, seen from the run: started, killed, told to end; none outlives it."""
+"""Starts, kills and stops the client processes of a run."""
 
 from __future__ import annotations
 
@@ -14,46 +14,71 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 END_WAIT_S = 120.0
 
+# The options of the producers and consumers for each value of `--clients`. A name starts with the kind of client.
+# The `final` consumers read the whole topic at the end. A Kafka run keeps some native clients, so that each kind of
+# client reads what the other kind wrote.
+ROLES = {
+    "native": {
+        "producer-rows": [],
+        "producer-tables": ["--tables"],
+        "consumer-streamed": [],
+        "consumer-mapped": ["--mapped"],
+        "final-streamed": [],
+        "final-mapped": ["--mapped"],
+    },
+    "kafka": {
+        "producer-kafka-a": ["--kafka"],
+        "producer-kafka-b": ["--kafka"],
+        "producer-tables": ["--tables"],
+        "consumer-kafka": ["--kafka"],
+        "final-kafka": ["--kafka"],
+        "final-mapped": ["--mapped"],
+    },
+}
+# The consumer groups for each value of `--clients`. Each group has three members, and is named after its protocol.
+GROUPS = {"native": ["native"], "kafka": ["eager", "cooperative", "kip848"]}
+
 
 @dataclass
 class Client:
-    """One process. name: its role and number, and behind a dot which life of it this is."""
+    """One process. Its name is its role, followed by a dot and the number of earlier processes in that role."""
 
     name: str
     process: subprocess.Popen[bytes]
 
     @property
     def running(self) -> bool:
-        """Whether it has not ended."""
         return self.process.poll() is None
 
     def tell_to_end(self) -> None:
-        """Returns at once."""
+        """Asks the client to finish its work and exit. Does not wait."""
         assert self.process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended already
+        with contextlib.suppress(BrokenPipeError):  # The client has already exited.
             self.process.stdin.close()
 
     def wait(self, timeout_s: float) -> str:
-        """ "" when it ended well; else what is wrong."""
+        """Waits for the client to exit. Returns a description of the problem, or "" if it succeeded."""
         try:
             status = self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-            return f"{self.name} did not end in {timeout_s:g} s"
-        return f"{self.name} ended with status {status}" if status else ""
+            return f"{self.name} did not exit within {timeout_s:g} s"
+        return f"{self.name} exited with status {status}" if status else ""
 
     def kill(self) -> None:
-        """kill -9, and waits for it."""
+        """Sends SIGKILL and waits for the process to exit."""
         self.process.kill()
         self.process.wait()
 
 
 @dataclass
 class Workload:
-    """Producers and consumers of one topic, and a group of members.
+    """The producers, consumers and consumer groups of one topic.
 
     Attributes:
-        directory: their histories and what they wrote to standard error go there.
+        directory: The directory for the histories and the standard error of the clients.
+        client_library: A key of `ROLES`.
+        clients: The latest process in each role.
     """
 
     directory: Path
@@ -63,33 +88,45 @@ class Workload:
     seed: int
     rate: float
     acks: str = "all"
+    client_library: str = "native"
     clients: dict[str, Client] = field(default_factory=dict)
     _lives: dict[str, int] = field(default_factory=dict)
 
-    MEMBERS = ("member-a", "member-b", "member-c")
-    ROLES = ("producer-rows", "producer-tables", "consumer-streamed", "consumer-mapped", *MEMBERS)
+    @property
+    def groups(self) -> list[str]:
+        return GROUPS[self.client_library]
+
+    @property
+    def members(self) -> dict[str, str]:
+        """The group of each role that is a group member."""
+        return {f"member-{group}-{letter}": group for group in self.groups for letter in "abc"}
+
+    @property
+    def roles(self) -> list[str]:
+        """The roles that run while faults are injected."""
+        return [*(role for role in ROLES[self.client_library] if not role.startswith("final")), *self.members]
 
     def start(self) -> None:
-        """One of each role."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        for role in self.ROLES:
+        for role in self.roles:
             self.start_client(role)
 
-    def start_client(self, role: str, *more: str) -> Client:
-        """A client of a role, under a name that no other had."""
+    def start_client(self, role: str, *options: str) -> Client:
+        """Starts a process in a role, under a new name."""
         life = self._lives[role] = self._lives.get(role, -1) + 1
         name = f"{role}.{life}"
-        kind = "producer" if role.startswith("producer") else "consumer"
-        module = ["tests.chaos.member"] if role in self.MEMBERS else ["tests.chaos.workload", kind]
-        command = [sys.executable, "-m", *module, f"--name={name}"]
+        if role in self.members:
+            program = ["tests.chaos.member", f"--group={self.members[role]}"]
+        else:
+            kind = "producer" if role.startswith("producer") else "consumer"
+            program = ["tests.chaos.workload", kind, f"--rate={self.rate}", f"--acks={self.acks}"]
+            program += ROLES[self.client_library][role]
+        command = [sys.executable, "-m", *program, f"--name={name}"]
         command += [f"--history={self.directory / name}.jsonl", f"--servers={self.servers}", f"--topic={self.topic}"]
-        command += [f"--partitions={self.partitions}", f"--seed={self.seed}{life}", *more]
-        if kind == "producer":
-            command += [f"--rate={self.rate}", f"--acks={self.acks}"]
-        command += [f"--{how}" for how in ("tables", "mapped") if role.endswith(how)]
+        command += [f"--partitions={self.partitions}", f"--seed={self.seed}{life}", *options]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
         with (self.directory / f"{name}.err").open("wb") as errors:
-            # A session of its own: Ctrl-C on the terminal is for the run, which tells them to end.
+            # In its own session, the client does not receive Ctrl-C from the terminal. The run stops it instead.
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stderr=errors, cwd=ROOT, env=environment, start_new_session=True
             )
@@ -97,41 +134,39 @@ class Workload:
         return client
 
     def restart(self, role: str) -> tuple[Client, Client]:
-        """Kills a client with SIGKILL and starts another in its place: (the one that was, the new one)."""
+        """Kills a client and starts another one in its role. Returns the old and the new client."""
         before = self.clients[role]
         before.kill()
         return before, self.start_client(role)
 
     def end(self, kind: str) -> list[str]:
-        """Tells all of a kind to end and waits for them; what is wrong."""
+        """Stops all clients of one kind, and returns their problems."""
         ending = [client for role, client in self.clients.items() if role.startswith(kind)]
         for client in ending:
             client.tell_to_end()
         return [problem for client in ending if (problem := client.wait(END_WAIT_S))]
 
     def catch_up(self, timeout_s: float) -> list[str]:
-        """Fresh consumers read everything from the beginning, over streams and mapped; what is wrong."""
-        clients = [
-            self.start_client(role, "--final", f"--end-timeout={timeout_s}")
-            for role in ("final-streamed", "final-mapped")
-        ]
+        """Reads the whole topic with new consumers, and returns their problems."""
+        roles = [role for role in ROLES[self.client_library] if role.startswith("final")]
+        clients = [self.start_client(role, "--final", f"--end-timeout={timeout_s}") for role in roles]
         return [problem for client in clients if (problem := client.wait(timeout_s + END_WAIT_S))]
 
     def histories(self) -> list[Path]:
-        """The files of all clients there ever were."""
+        """Returns the history files of all clients, including those that were killed."""
         return sorted(self.directory.glob("*.jsonl"))
 
     def close(self) -> None:
-        """Ends what still runs."""
+        """Kills the clients that are still running."""
         for client in self.clients.values():
             if client.running:
-                os.kill(client.process.pid, signal.SIGCONT)  # it may be stopped
+                os.kill(client.process.pid, signal.SIGCONT)  # A fault may have stopped it.
                 client.kill()
 
 
 @contextlib.contextmanager
 def closing(workload: Workload) -> Iterator[Workload]:
-    """The workload, ended at the end of the block whatever happens."""
+    """Closes the workload at the end of the block."""
     try:
         yield workload
     finally:

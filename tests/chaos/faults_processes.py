@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rayqueue.cluster_status import ProcessStatus
 from rayqueue.errors import RayQueueError
-from tests.chaos.member import GROUP, SESSION_MS
+from tests.chaos.member import SESSION_MS
 from tests.chaos.waiting import NotYet, pause, until
 from tests.chaos.world import NotPossible, World, killed, named, state, stopped
 
@@ -176,29 +176,29 @@ def stop_coordinator(world: World) -> Outcome:
     return Outcome(named(target), _and(seen, f"coordinator epoch {epoch} -> {now}"))
 
 
-def _group_coordinator(world: World) -> ProcessStatus:
-    """The process that serves the workload's group.
+def _group_coordinator(world: World, group: str) -> ProcessStatus:
+    """Returns the process that coordinates a group.
 
     Raises:
-        NotPossible: none answers at present.
+        NotPossible: The coordinator does not respond.
     """
     try:
-        broker_id = world.admin.describe_group(GROUP).coordinator
+        broker_id = world.admin.describe_group(group).coordinator
     except RayQueueError as error:
-        raise NotPossible(f"nobody serves the group: {error}") from error
+        raise NotPossible(f"group {group} has no coordinator: {error}") from error
     found = [one for one in world.cluster.processes("groups") if one.broker_id == broker_id]
     if not found:
         raise NotPossible(f"the group coordinator of broker {broker_id} does not answer")
     return found[0]
 
 
-def _served_by_another(world: World, before: ProcessStatus) -> str:
-    """That another process serves the group; "" if that does not come."""
+def _served_by_another(world: World, group: str, before: ProcessStatus) -> str:
+    """Waits until another process coordinates the group, and describes it. Returns "" after a timeout."""
     seen: list[ProcessStatus] = []
 
     def other() -> bool:
         try:
-            seen.append(_group_coordinator(world))
+            seen.append(_group_coordinator(world, group))
         except NotPossible:
             return False
         return seen[-1].pid != before.pid
@@ -207,33 +207,34 @@ def _served_by_another(world: World, before: ProcessStatus) -> str:
         until(other, BACK_WAIT_S, "another group coordinator")
     except NotYet:
         return ""
-    return f"{named(seen[-1])} serves the group"
+    return f"{named(seen[-1])} coordinates group {group}"
 
 
 def kill_group_coordinator(world: World) -> Outcome:
-    """kill -9 of the process that serves the group."""
-    target = _group_coordinator(world)
+    """Kills the coordinator of one of the groups."""
+    group = world.random.choice(world.workload.groups)
+    target = _group_coordinator(world, group)
     ended = killed([target.pid])
-    return Outcome(named(target), _and(ended, _served_by_another(world, target)))
+    return Outcome(named(target), _and(ended, _served_by_another(world, group, target)))
 
 
 def stop_group_coordinator(world: World) -> Outcome:
-    """SIGSTOP of the process that serves the group, for longer than any lease; then it goes on, unless it was ended."""
-    target = _group_coordinator(world)
+    """Pauses the coordinator of one of the groups for longer than any lease."""
+    target = _group_coordinator(world, world.random.choice(world.workload.groups))
     return Outcome(named(target), _stop(world, [target], LONG_STOP_S))
 
 
 def stop_member(world: World) -> Outcome:
-    """SIGSTOP of a member of the group for longer than its session; then it goes on, and must find out."""
-    client = world.workload.clients[world.random.choice(world.workload.MEMBERS)]
+    """Pauses a group member for longer than its session. It must then notice that it has lost its partitions."""
+    client = world.workload.clients[world.random.choice(list(world.workload.members))]
     with stopped([client.process.pid]) as seen:
         pause(SESSION_MS / 1000 + SHORT_STOP_S)
     return Outcome(client.name, f"{seen} for {SESSION_MS / 1000 + SHORT_STOP_S:g} s")
 
 
 def kill_client(world: World) -> Outcome:
-    """kill -9 of a producer, consumer or member; another takes its place, under another name."""
-    role = world.random.choice(world.workload.ROLES)
+    """Kills a producer, a consumer or a group member, and starts a replacement under a new name."""
+    role = world.random.choice(world.workload.roles)
     before, after = world.workload.restart(role)
     return Outcome(before.name, f"status {before.process.returncode}; {after.name} took its place")
 

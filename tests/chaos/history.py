@@ -1,26 +1,26 @@
-"""What clients did and saw, as JSON lines: one file a client, one object a line, in the order in which it happened.
+"""The history of a client: one file with one JSON object for each event, in the order in which the events happened.
 
-Every line has `time` (ns of the machine's monotonic clock, so that files can be laid beside each other), `process` (the
-client; one that was killed and started again has another name) and `event`:
+Every event has `time` (the machine's monotonic clock in nanoseconds), `process` (the name of the client, which changes
+when the client is restarted) and `event`:
 
-    send     value, partition (absent: the log chooses)      before the producer is asked
-    ack      value, partition, offset                        promised with acks=all
-    fail     value, error                                    it was never handed to the log: it must not be read
-    unknown  value, error                                    no answer, a broken connection, a timeout: it may be read
-    assign   offsets: {partition: offset}                    a consumer goes on from there
-    read     records: [[partition, offset, value], ...]      in the order in which they were handed out
-    error    error                                           a consumer got an error, or does not get on
-    done                                                     a consumer has read all there was when it was told to end
+    send         value, partition   The value is about to be sent. Without a partition, the producer chooses one.
+    ack          value, partition, offset
+    fail         value, error       The value was never sent to the cluster, so no consumer may read it.
+    unknown      value, error       The send failed, but the value may have been written.
+    assign       offsets            The consumer continues from these offsets, which are keyed by partition.
+    read         records            The consumer received these [partition, offset, value] triples, in this order.
+    error        error              The consumer raised an error or did not reach the end of the topic.
+    done                            The consumer has reached the end of the topic.
 
-Members of the group (`tests.chaos.member`):
+The events of a group member also have `group`:
 
-    given, revoked, lost  offsets: {partition: -1}           partitions that came and went
-    handled  records: [[partition, offset, value], ...]      as `read`; the member may be given them again after a loss
-    commit   offsets: {partition: offset}                    before it is asked for
-    committed  offsets                                       the answer to the commit before
-    uncommitted  error                                       the same: it may have happened
+    given, revoked, lost  offsets   The member's assignment changed. The keys are the partitions.
+    handled      records            Like `read`. The group may deliver the records again after a rebalance.
+    commit       offsets            The member is about to commit.
+    committed    offsets            The preceding commit succeeded.
+    uncommitted  error              The preceding commit failed, but may have taken effect.
 
-A `send` without an answer is unknown. Processes named `final...` read everything from the beginning, after all else.
+A `send` without an outcome counts as unknown. The processes named `final...` read the whole topic at the end of a run.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ FINAL = "final"
 
 @dataclass(frozen=True)
 class Anomaly:
-    """Something that must not be. kind: see `checker.KINDS`."""
+    """A violation of a guarantee. `kind` is a key of `checker.KINDS`."""
 
     kind: str
     text: str
 
 
 class Event(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One line; see the module for which event has what."""
+    """One line of a history. The module docstring lists the fields of each event."""
 
     time: int
     process: str
@@ -56,27 +56,27 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str | None = None
     offsets: dict[str, int] | None = None
     records: list[tuple[int, int, str]] | None = None
+    group: str | None = None
 
 
 class Recorder:
-    """Writes the history of one client. Every line is with the operating system before `add` returns: what a client
-    did before it was killed is known."""
+    """Writes the history of one client. The file is unbuffered, so the history survives a kill of the client."""
 
-    def __init__(self, path: Path, process: str) -> None:
+    def __init__(self, path: Path, process: str, group: str | None = None) -> None:
         self._file = path.open("ab", buffering=0)
         self._process = process
+        self._group = group
         self._encoder = msgspec.json.Encoder()
         self._lock = threading.Lock()
 
     def add(self, event: str, **fields: object) -> None:
-        """Adds a line."""
         with self._lock:
-            line = Event(time.monotonic_ns(), self._process, event, **fields)  # type: ignore[arg-type]
+            line = Event(time.monotonic_ns(), self._process, event, group=self._group, **fields)  # type: ignore[arg-type]
             self._file.write(self._encoder.encode(line) + b"\n")
 
 
 def load(paths: Iterable[Path]) -> Iterator[Event]:
-    """The events of some files, each file's in its order, without the torn last line of a client that was killed."""
+    """Yields the events of each file in order. Skips the incomplete last line of a client that was killed."""
     decoder = msgspec.json.Decoder(Event)
     for path in paths:
         for line in path.read_bytes().splitlines(keepends=True):

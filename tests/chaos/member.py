@@ -1,7 +1,7 @@
-"""A member of the workload's consumer group, in a process of its own without Ray: `python -m tests.chaos.member`.
+"""A member of a consumer group, which runs in its own process: `python -m tests.chaos.member`.
 
-It handles what the group gives it, and commits what it has handled: now and then, and when partitions are asked back.
-When its standard input ends it goes on until the group has committed all there is, then leaves.
+The member records what it receives. It commits at random intervals and before it gives up partitions. When its standard
+input closes, it continues until the group has committed the end of the topic, and then leaves.
 """
 
 from __future__ import annotations
@@ -17,32 +17,41 @@ import rayqueue
 from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
 from tests.chaos.history import Recorder
+from tests.chaos.kafka_clients import KafkaConsumer
 from tests.chaos.workload import AFTER_ERROR_S, POLL_S, named, told_to_end, value_of
 
-GROUP = "chaos-group"
 SESSION_MS = 6_000
 COMMIT_EVERY_S = 0.5
 BATCH = 200
 
+_CLASSIC = {"group.protocol": "classic", "session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": SESSION_MS // 6}
+# The settings of the groups that use confluent-kafka. With KIP-848, the cluster sets the session timeout.
+KAFKA_GROUPS = {
+    "eager": {**_CLASSIC, "partition.assignment.strategy": "range"},
+    "cooperative": {**_CLASSIC, "partition.assignment.strategy": "cooperative-sticky"},
+    "kip848": {"group.protocol": "consumer"},
+}
+
 
 class Member:
-    """One life of a member."""
-
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
         self._topic, self._partitions, self._end_timeout_s = args.topic, args.partitions, args.end_timeout
         self._history, self._random = history, random.Random(args.seed)
-        self._handled: dict[int, int] = {}  # partition → next offset, of what is held and not yet committed
-        self._consumer = rayqueue.Consumer(
-            bootstrap_servers=args.servers,
-            group_id=GROUP,
-            auto_offset_reset="earliest",
-            enable_auto_commit=False,
-            session_timeout_ms=SESSION_MS,
-            client_id=args.name,
-        )
+        self._handled: dict[int, int] = {}  # The next offset of each owned partition that has uncommitted records.
+        settings = {
+            "bootstrap.servers": args.servers,
+            "group.id": args.group,
+            "auto.offset.reset": "earliest",
+            "enable.auto.commit": False,
+            "client.id": args.name,
+        }
+        if args.group in KAFKA_GROUPS:
+            self._consumer = KafkaConsumer({**settings, **KAFKA_GROUPS[args.group]})
+        else:
+            self._consumer = rayqueue.Consumer({**settings, "session.timeout.ms": SESSION_MS})
 
     def run(self, stop: threading.Event) -> int:
-        """Until `stop`, and then until the group is at the end. Exit status."""
+        """Consumes until `stop` is set and the group has reached the end of the topic. Returns the exit status."""
         with self._consumer:
             self._subscribe()
             commit_at = 0.0
@@ -63,7 +72,7 @@ class Member:
                     return 1
 
     def _subscribe(self) -> None:
-        """As long as no broker answers, which is an error after request.timeout.ms, again."""
+        """Subscribes to the topic, and retries while no broker responds."""
         deadline = time.monotonic() + self._end_timeout_s
         while True:
             try:
@@ -95,7 +104,7 @@ class Member:
         self._history.add("commit", offsets=offsets)
         try:
             self._consumer.commit(offsets=wanted)
-        except RayQueueError as error:  # taken or not: what was handled is handled again by who has it now
+        except RayQueueError as error:  # The commit may or may not have taken effect.
             self._history.add("uncommitted", error=named(error))
         else:
             self._history.add("committed", offsets=offsets)
@@ -127,17 +136,18 @@ class Member:
 
 
 def main() -> int:
-    """Exit status: 1 when the group did not come to the end in time."""
+    """Returns 1 if the group did not reach the end of the topic in time."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.member", description=__doc__)
-    parser.add_argument("--name", required=True, help="the member's, in its history")
-    parser.add_argument("--history", required=True, type=Path, help="the file it is written to")
-    parser.add_argument("--servers", required=True, help="bootstrap servers")
+    parser.add_argument("--name", required=True, help="The name of the member in its history.")
+    parser.add_argument("--group", required=True, choices=["native", *KAFKA_GROUPS], help="The group to join.")
+    parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
+    parser.add_argument("--servers", required=True, help="The bootstrap servers.")
     parser.add_argument("--topic", required=True)
     parser.add_argument("--partitions", required=True, type=int)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--end-timeout", type=float, default=90.0, help="s the group may take to the end")
+    parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end.")
     args = parser.parse_args()
-    return Member(args, Recorder(args.history, args.name)).run(told_to_end())
+    return Member(args, Recorder(args.history, args.name, args.group)).run(told_to_end())
 
 
 if __name__ == "__main__":

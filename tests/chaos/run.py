@@ -37,15 +37,17 @@ CATCH_UP_S = 60.0
 
 @dataclass(frozen=True)
 class Settings:
-    """What a run is asked to do.
+    """The options of a run.
 
     Attributes:
-        seconds, rounds: how long faults are drawn, or how many draws there are.
-        rate: values a second, of each of two producers.
-        links: connections go through a proxy that can cut them.
-        disk_bytes: of a small file system of its own for one node, to be filled; 0: none has one.
-        standbys: processes of each broker that stand by.
-        planted: "" or a bug that the run must find; see PLANTED.
+        seconds: The time for which faults are injected, unless `rounds` is set.
+        rounds: The number of draws from the deck of faults.
+        rate: The number of values that each producer sends per second.
+        links: Whether connections go through a proxy that can cut them.
+        disk_bytes: The size of a file system for one node that a fault can fill, or 0 for none.
+        planted: A key of `PLANTED`.
+        standbys: The number of standby replica actors of each broker.
+        clients: `native`, or `kafka` for confluent-kafka.
     """
 
     seed: int
@@ -58,6 +60,7 @@ class Settings:
     disk_bytes: int = 0
     planted: str = ""
     standbys: int = 0
+    clients: str = "native"
 
 
 # Bugs of the workload's own making that a checker has to find on the real system: (acks, topic settings).
@@ -84,7 +87,14 @@ def run(settings: Settings, directory: Path, say: Callable[[str], None], started
             )
             histories = directory / "histories"
             workload = Workload(
-                histories, cluster.servers, TOPIC, settings.partitions, settings.seed, settings.rate, acks
+                histories,
+                cluster.servers,
+                TOPIC,
+                settings.partitions,
+                settings.seed,
+                settings.rate,
+                acks,
+                settings.clients,
             )
             with closing(workload):
                 workload.start()

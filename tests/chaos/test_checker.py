@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from tests.chaos.checker import KINDS, check
@@ -53,6 +54,10 @@ def handled(*records: tuple[int, int, str], process: str = "m") -> Event:
     return Event(0, process, "handled", records=list(records))
 
 
+def in_group(group: str, *events: Event) -> list[Event]:
+    return [msgspec.structs.replace(event, group=group) for event in events]
+
+
 def kinds(events: Iterable[Event]) -> set[str]:
     return {anomaly.kind for anomaly in check(events)}
 
@@ -93,6 +98,13 @@ GOOD = {
         *GROUP,
         given(2, "n", 0),
         *committed(3, 6, "n", p0=2),
+        *final(A, B, C),
+    ],
+    "a member reads again after a rebalance": [*SENT, *GROUP, given(9, "m", 0), handled(A, B), *final(A, B, C)],
+    "groups commit independently": [
+        *SENT,
+        *GROUP,
+        *in_group("other", given(2, "n", 0, 1), handled(A, B, C, process="n"), *committed(3, 4, "n", p0=0)),
         *final(A, B, C),
     ],
     "plain": [*SENT, *READ, *final(A, B, C)],
@@ -147,6 +159,7 @@ BAD = {
     "phantom": {"nobody sent it": [*SENT, *READ, *final(A, B, C, (1, 1, "z"))]},
     "nonmonotonic-poll": {
         "back": [*SENT, *READ, read(A), *final(A, B, C)],
+        "a member without a rebalance": [*SENT, *GROUP, handled(B), *final(A, B, C)],
         "the same again": [*SENT, *READ, read(B), *final(A, B, C)],
         "within one poll": [*SENT, assign(p0=0), read(A, B, A), *final(A, B, C)],
         "before the offset assigned": [*SENT, assign(p0=1), read(A), *final(A, B, C)],
@@ -174,7 +187,10 @@ BAD = {
         "of the next owner": [*SENT, *READ, *GROUP, given(9, "n", 0), *committed(9, 10, "n", p0=1), *final(A, B, C)],
         "of one owner": [*SENT, *READ, *GROUP, *committed(9, 10, "m", p1=0), *final(A, B, C)],
     },
-    "unhandled": {"passed over": [*SENT, *READ, given(0, "m", 0, 1), handled(A, C), *final(A, B, C)]},
+    "unhandled": {
+        "passed over": [*SENT, *READ, given(0, "m", 0, 1), handled(A, C), *final(A, B, C)],
+        "by one of two groups": [*SENT, *GROUP, *in_group("other", given(0, "n", 0, 1)), *final(A, B, C)],
+    },
     "consumer-error": {"an error": [*SENT, *READ, Event(0, "consumer-0", "error", error="x"), *final(A, B, C)]},
 }
 

@@ -1,12 +1,11 @@
-"""A short chaos run with a fixed seed, and a run with a planted bug that the checker must find.
+"""Short chaos runs with fixed seeds, and runs with a planted bug that the checker must find.
 
-Each runs in a process of its own, as `make chaos` does: it kills what belongs to its Ray.
+Each run has its own process, as in `make chaos`, because it kills the processes of its Ray cluster.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -22,7 +21,7 @@ pytestmark = [
 
 ROOT = Path(__file__).parents[2]
 RUN_WAIT_S = 360
-# Some of each kind. The others, and all that take long (a lost node, a rolling restart), are left to `make chaos`.
+# A few faults of each kind. `make chaos` also injects the slow ones, such as a lost node or a rolling restart.
 FAULTS = (
     "kill-leader",
     "kill-broker",
@@ -38,13 +37,11 @@ ROUNDS = 10
 
 
 def chaos(out: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
-    """A run, and its report."""
+    """Runs the suite, and returns the process and its report."""
     command = [sys.executable, "-m", "tests.chaos", *arguments, f"--out={out}"]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         command,
         cwd=ROOT,
-        env=environment,
         timeout=RUN_WAIT_S,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -54,8 +51,10 @@ def chaos(out: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str],
     return done, json.loads((out / "report.json").read_text())
 
 
-def test_faults_on_a_real_cluster_cause_no_anomaly(tmp_path: Path) -> None:
-    done, report = chaos(tmp_path / "run", str(SEED), f"--rounds={ROUNDS}", f"--faults={','.join(FAULTS)}")
+@pytest.mark.parametrize("clients", ["native", "kafka"])
+def test_faults_on_a_real_cluster_cause_no_anomaly(clients: str, tmp_path: Path) -> None:
+    options = [f"--clients={clients}", f"--rounds={ROUNDS}", f"--faults={','.join(FAULTS)}"]
+    done, report = chaos(tmp_path / "run", str(SEED), *options)
     assert done.returncode == 0, done.stdout
     assert set(report["anomalies"].values()) == {0} and report["problems"] == []
     assert {fault["fault"] for fault in report["faults"]} == set(FAULTS)
@@ -65,9 +64,11 @@ def test_faults_on_a_real_cluster_cause_no_anomaly(tmp_path: Path) -> None:
     assert report["operations"]["records read"] > 3 * report["operations"]["ack"]
 
 
-def test_acks_of_the_leader_alone_are_found_to_be_none(tmp_path: Path) -> None:
-    """A planted bug: acks=1 counted as if it were acks=all, while leaders are killed."""
-    done, report = chaos(tmp_path / "run", "5", "--rounds=3", "--faults=cut-and-kill-leader", "--planted=acks-1")
+@pytest.mark.parametrize("clients", ["native", "kafka"])
+def test_checker_finds_writes_lost_with_acks_1(clients: str, tmp_path: Path) -> None:
+    """The planted bug treats acks=1 like acks=all while leaders are killed."""
+    options = [f"--clients={clients}", "--rounds=3", "--faults=cut-and-kill-leader", "--planted=acks-1"]
+    done, report = chaos(tmp_path / "run", "5", *options)
     assert done.returncode == 0, done.stdout
     assert report["anomalies"]["lost-write"] and report["anomalies"]["inconsistent-offsets"]
     assert not report["good"]

@@ -1,0 +1,139 @@
+"""Adapters that give confluent-kafka's clients the interface of the native clients.
+
+The workload therefore runs the same code, and writes the same history, with either kind of client.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import confluent_kafka
+
+from rayqueue.errors import RayQueueError
+from rayqueue.types import TopicPartition
+
+REQUEST_TIMEOUT_S = 5.0
+
+Listener = Callable[[object, list[TopicPartition]], None]
+
+
+class KafkaClientError(RayQueueError):
+    """An error that confluent-kafka raised or reported."""
+
+
+class Record(NamedTuple):
+    partition: int
+    offset: int
+    value: bytes
+
+
+class Watermarks(NamedTuple):
+    low: int
+    high: int
+
+
+@contextlib.contextmanager
+def _translated_errors() -> Iterator[None]:
+    try:
+        yield
+    except confluent_kafka.KafkaException as error:
+        raise KafkaClientError(str(error)) from error
+
+
+def _to_kafka(partitions: list[TopicPartition]) -> list[confluent_kafka.TopicPartition]:
+    unset = confluent_kafka.OFFSET_INVALID
+    return [
+        confluent_kafka.TopicPartition(tp.topic, tp.partition, unset if tp.offset is None else tp.offset)
+        for tp in partitions
+    ]
+
+
+def _from_kafka(partitions: list[confluent_kafka.TopicPartition]) -> list[TopicPartition]:
+    for tp in partitions:
+        if tp.error:
+            raise KafkaClientError(str(tp.error))
+    return [TopicPartition(tp.topic, tp.partition, tp.offset if tp.offset >= 0 else None) for tp in partitions]
+
+
+class KafkaProducer:
+    """Delivery callbacks run only during `poll` and `flush`."""
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self._producer = confluent_kafka.Producer(settings)
+
+    def __enter__(self) -> KafkaProducer:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._producer.purge()
+
+    def produce(self, topic: str, value: bytes, partition: int | None, on_delivery: Callable[[Any, Any], None]) -> None:
+        def report(error: confluent_kafka.KafkaError | None, message: Any) -> None:
+            if error is None:
+                on_delivery(None, Record(message.partition(), message.offset(), value))
+            else:
+                on_delivery(KafkaClientError(str(error)), None)
+
+        with _translated_errors():
+            self._producer.produce(topic, value, partition=-1 if partition is None else partition, on_delivery=report)
+
+    def poll(self, timeout: float) -> int:
+        return self._producer.poll(timeout)
+
+    def flush(self, timeout: float) -> int:
+        return self._producer.flush(timeout)
+
+
+class KafkaConsumer:
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self._consumer = confluent_kafka.Consumer(settings)
+        self._collected: list[Record] = []
+
+    def __enter__(self) -> KafkaConsumer:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._consumer.close()
+
+    def assign(self, partitions: list[TopicPartition]) -> None:
+        self._collected = []
+        self._consumer.assign(_to_kafka(partitions))
+
+    def subscribe(self, topics: list[str], on_assign: Listener, on_revoke: Listener, on_lost: Listener) -> None:
+        def adapt(listener: Listener) -> Callable[[object, list[Any]], None]:
+            def callback(_: object, partitions: list[Any]) -> None:
+                # `consume` must not return records of a partition after the member has given it up.
+                changed = {tp.partition for tp in partitions}
+                self._collected = [record for record in self._collected if record.partition not in changed]
+                listener(self, _from_kafka(partitions))
+
+            return callback
+
+        self._consumer.subscribe(topics, on_assign=adapt(on_assign), on_revoke=adapt(on_revoke), on_lost=adapt(on_lost))
+
+    def consume(self, count: int, timeout: float) -> list[Record]:
+        """Polls one record at a time, because librdkafka's batch call can return records across a rebalance."""
+        while len(self._collected) < count:
+            with _translated_errors():
+                message = self._consumer.poll(0 if self._collected else timeout)
+            if message is None:
+                break
+            if message.error():
+                raise KafkaClientError(str(message.error()))
+            self._collected.append(Record(message.partition(), message.offset(), message.value()))
+        records, self._collected = self._collected, []
+        return records
+
+    def commit(self, offsets: list[TopicPartition]) -> None:
+        with _translated_errors():
+            _from_kafka(self._consumer.commit(offsets=_to_kafka(offsets), asynchronous=False))
+
+    def committed(self, partitions: list[TopicPartition]) -> list[TopicPartition]:
+        with _translated_errors():
+            return _from_kafka(self._consumer.committed(_to_kafka(partitions), REQUEST_TIMEOUT_S))
+
+    def get_watermark_offsets(self, partition: TopicPartition) -> Watermarks:
+        with _translated_errors():
+            return Watermarks(*self._consumer.get_watermark_offsets(*_to_kafka([partition]), REQUEST_TIMEOUT_S))
