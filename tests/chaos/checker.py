@@ -14,17 +14,17 @@ from tests.chaos.group_checker import GROUP_KINDS, GroupChecker
 from tests.chaos.history import FINAL, Anomaly, Event
 
 KINDS = {
-    "lost-write": "acked, at or below the highest offset read, and nobody reads it",
-    "unseen": "acked, and not read by a final catch-up from the beginning",
-    "vanished": "read by somebody, and not read by a final catch-up",
-    "inconsistent-offsets": "one offset with two values",
-    "duplicate": "one value at two offsets",
-    "aborted-read": "the send definitely failed, and the value is read",
-    "phantom": "a value is read that nobody sent",
-    "nonmonotonic-poll": "a consumer goes back",
-    "poll-skip": "a consumer passes over offsets",
-    "nonmonotonic-send": "a producer's acked sends to a partition are out of order",
-    "consumer-error": "a consumer got an error, or did not get on after all was healed",
+    "lost-write": "An acknowledged value was never read, although a later offset was.",
+    "unseen": "An acknowledged value is missing from a final read.",
+    "vanished": "A value that a consumer read is missing from a final read.",
+    "inconsistent-offsets": "One offset has two values.",
+    "duplicate": "One value is at two offsets.",
+    "aborted-read": "A consumer read a value whose send definitely failed.",
+    "phantom": "A consumer read a value that was never sent.",
+    "nonmonotonic-poll": "A consumer went backwards.",
+    "poll-skip": "A consumer skipped offsets.",
+    "nonmonotonic-send": "A producer's acknowledged sends to a partition are out of order.",
+    "consumer-error": "A consumer raised an error, or did not catch up after the faults.",
     **GROUP_KINDS,
 }
 
@@ -33,7 +33,7 @@ Place = tuple[int, int]  # partition, offset
 
 @dataclass
 class _Seen:
-    """What is collected in one pass."""
+    """The sends and reads of all histories."""
 
     sent: set[str] = field(default_factory=set)
     order: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))

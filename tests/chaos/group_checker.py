@@ -1,7 +1,7 @@
-"""What the histories of a group's members must not show. Pure, as `checker`.
+"""Finds anomalies in the histories of the members of one consumer group.
 
-Who owns a partition is told from outside by the commits that are taken: those of two owners may not be mixed. That a
-member handles records which are not its own any more is allowed, for a while, and only its commits are refused.
+Ownership is judged by successful commits, so the commits of two owners of a partition must not interleave. A member may
+briefly process records of a partition that it has lost, but its commits must then be rejected.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import NamedTuple
 from tests.chaos.history import Anomaly, Event
 
 GROUP_KINDS = {
-    "two-owners": "commits of a partition by one owner are taken before and after those of another one",
-    "offset-regress": "a committed offset goes back",
-    "unhandled": "acked, and no member of the group handled it, though the group was at the end",
+    "two-owners": "The successful commits of two owners of a partition interleave.",
+    "offset-regress": "A committed offset decreased.",
+    "unhandled": "No member of a group processed an acknowledged value.",
 }
 
 
 class Commit(NamedTuple):
-    """One that was taken, of one partition. owner: member and how often it had been given the partition."""
+    """A successful commit of one partition. `owner` is the member and the count of its assignments of the partition."""
 
     asked: int
     answered: int
@@ -29,7 +29,7 @@ class Commit(NamedTuple):
 
 
 class GroupChecker:
-    """Takes the events of members, each one's in its order."""
+    """Collects the events of one group. The events of each member must be in order."""
 
     def __init__(self) -> None:
         self._given: dict[tuple[str, int], int] = defaultdict(int)
@@ -39,7 +39,6 @@ class GroupChecker:
         self._members = False
 
     def take(self, event: Event) -> None:
-        """One event."""
         match event.event:
             case "given":
                 self._members = True
@@ -56,7 +55,7 @@ class GroupChecker:
                     self._commits[int(name)].append(Commit(asked.time, event.time, owner, offset))
 
     def anomalies(self, acked: Mapping[str, tuple[int, int]]) -> list[Anomaly]:
-        """What is wrong. acked: values by what the log said of their place."""
+        """Returns the anomalies. `acked` has the partition and the offset of each acknowledged value."""
         found = []
         for partition, commits in sorted(self._commits.items()):
             found += _regress(partition, commits) + _mixed(partition, commits)
@@ -70,7 +69,7 @@ class GroupChecker:
 
 
 def _regress(partition: int, commits: list[Commit]) -> list[Anomaly]:
-    """Commits that were asked for after a higher one had been answered."""
+    """Finds commits that were requested after a commit of a higher offset had succeeded."""
     found = []
     answered = sorted(commits, key=lambda commit: commit.answered)
     highest: Commit | None = None
@@ -87,7 +86,7 @@ def _regress(partition: int, commits: list[Commit]) -> list[Anomaly]:
 
 
 def _mixed(partition: int, commits: list[Commit]) -> list[Anomaly]:
-    """Owners with one commit answered before, and one asked for after, a commit of another owner."""
+    """Finds owners that committed both before and after a commit of another owner."""
     first: dict[tuple[str, int], int] = {}
     last: dict[tuple[str, int], int] = {}
     for commit in commits:
