@@ -44,6 +44,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownMember,
 )
+from rayqueue.groups import consumer_protocol
 from rayqueue.groups.group import ClassicState, ShardState, check_id, fenced_instance_error
 from rayqueue.groups.records import (
     ClassicAssignment,
@@ -77,6 +78,8 @@ STABLE = "Stable"
 MAX_GROUP_METADATA_BYTES = 64 << 20
 # A shorter timeout would expire before any member could respond, and the group would rebalance continuously.
 MIN_REBALANCE_TIMEOUT_MS = 100
+# The time that a new member has to join with the id that it was given (KIP-394). A rebalance does not wait for it.
+NEW_MEMBER_ID_TIMEOUT_MS = 30_000
 
 
 @dataclass(frozen=True)
@@ -163,7 +166,7 @@ class ClassicGroup:
         member_id = request.member_id or request.new_member_id
         previous_id = self._check_join(request)
         if not request.member_id and not request.instance_id and request.requires_member_id:
-            self._start_timer(self._timer("pending", member_id), request.session_timeout_ms)
+            self._start_timer(self._timer("pending", member_id), NEW_MEMBER_ID_TIMEOUT_MS)
             self._shard.respond(call, JoinGroupResponse(member_id))
             return
         previous = self.stored.members.get(previous_id)
@@ -174,6 +177,7 @@ class ClassicGroup:
             request.session_timeout_ms,
             max(request.rebalance_timeout_ms, MIN_REBALANCE_TIMEOUT_MS),
             request.protocols,
+            _subscribed_topics(request),
         )
         records: list[Record] = [(ClassicMemberKey(self.group_id, member_id), member)]
         self._shard.check_size(records, RecordTooLarge)
@@ -535,6 +539,13 @@ class ClassicGroup:
 def _common_protocols(members: Iterable[ClassicMember | JoinGroupRequest]) -> set[str]:
     """Returns the names of the protocols that every member supports. There must be at least one member."""
     return set.intersection(*({protocol.name for protocol in member.protocols} for member in members))
+
+
+def _subscribed_topics(request: JoinGroupRequest) -> list[str] | None:
+    if request.protocol_type != consumer_protocol.PROTOCOL_TYPE:
+        return None
+    topics = consumer_protocol.decode_subscription(request.protocols[0].metadata)  # All protocols have the same topics.
+    return None if topics is None else sorted(set(topics))
 
 
 def _metadata_bytes(members: Iterable[ClassicMember | JoinGroupRequest]) -> int:

@@ -714,7 +714,7 @@ class GroupCoordinatorShard:
             host=member.host,
             client_id=member.client_id,
             member_epoch=metadata.generation,
-            topics=sorted(set(classic.topics_of(member_id) or ())),
+            topics=member.topics or [],
             assigned=assigned,
             revoking=[],
             target=assigned,

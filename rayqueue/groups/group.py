@@ -40,7 +40,6 @@ from rayqueue.errors import (
     UnreleasedInstance,
     UnsupportedAssignor,
 )
-from rayqueue.groups import consumer_protocol
 from rayqueue.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.groups.records import (
     BarrierKey,
@@ -102,12 +101,6 @@ class ClassicState:
     metadata: ClassicGroupMetadata | None = None
     members: dict[str, ClassicMember] = field(default_factory=dict)
     assignments: dict[str, ClassicAssignment] = field(default_factory=dict)
-
-    def topics_of(self, member_id: str) -> list[str] | None:
-        """Returns the topics to which a member subscribes, or None if it is not a consumer."""
-        if self.metadata is None or self.metadata.protocol_type != consumer_protocol.PROTOCOL_TYPE:
-            return None
-        return consumer_protocol.decode_subscription(self.members[member_id].protocols[0].metadata)
 
 
 class ConsumerGroup:
@@ -379,10 +372,10 @@ class ConsumerGroup:
     def topics_in_use(self) -> set[str] | None:
         """Returns the subscribed topics of the members of either protocol, or None if they are unknown."""
         topics = self.subscribed_topics()
-        for member_id in self.classic.members:
-            if (subscription := self.classic.topics_of(member_id)) is None:
+        for member in self.classic.members.values():
+            if member.topics is None:
                 return None
-            topics.update(subscription)
+            topics.update(member.topics)
         return topics
 
     def subscribed_partitions(self, topics: Topics) -> set[GroupPartition]:

@@ -251,7 +251,11 @@ class ClassicGroupMetadata(_Array, tag=VERSION, frozen=True):
 
 
 class ClassicMember(_Array, tag=VERSION, frozen=True):
-    """The settings of a member of a classic group, as in its last `JoinGroupRequest`."""
+    """The settings of a member of a classic group, as in its last `JoinGroupRequest`.
+
+    Attributes:
+        topics: The subscribed topics in the member's metadata, sorted, or None if the member is not a consumer.
+    """
 
     instance_id: str
     host: str
@@ -259,6 +263,7 @@ class ClassicMember(_Array, tag=VERSION, frozen=True):
     session_timeout_ms: int
     rebalance_timeout_ms: int
     protocols: list[GroupProtocol]
+    topics: list[str] | None
 
     def metadata_for(self, name: str) -> bytes:
         """Returns the member's metadata for a protocol that it supports."""

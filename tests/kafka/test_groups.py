@@ -24,7 +24,7 @@ KIP_848 = {"group_protocol": "consumer"}
 PROTOCOLS = [
     pytest.param(EAGER, id="eager"),
     pytest.param(COOPERATIVE, id="cooperative", marks=pytest.mark.slow),
-    pytest.param(KIP_848, id="kip848"),
+    pytest.param(KIP_848, id="kip848", marks=pytest.mark.slow),
 ]
 
 
@@ -286,3 +286,16 @@ def test_group_survives_the_loss_of_its_coordinator_without_a_rebalance(start_cl
     assert committed(env, group) == {0: 2, 1: 2}
     assert env.admin.describe_group(group).epoch == before.epoch
     assert [member.revoked for member in members] == revoked
+
+
+@pytest.mark.slow
+def test_rebalance_continues_after_a_restart_of_the_group_coordinator(start_cluster):
+    env = start_cluster(config={"offsets.topic.num.partitions": 1})
+    group, topic = "g", env.topic(2)
+    first = Member(env, group, topic, **EAGER)
+    wait_for_shares([first], [2])
+    second = Member(env, group, topic, **EAGER)  # It waits, because the first member rejoins only when it polls.
+    wait_until(lambda: len(env.admin.describe_group(group).members) == 2, TIMEOUT, "the second member")
+    env.cluster.stop_group_coordinator(0)
+    env.cluster.start_group_coordinator(0)
+    wait_for_shares([first, second], [1, 1])

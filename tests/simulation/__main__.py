@@ -32,12 +32,14 @@ SIMULATIONS: Mapping[str, Any] = {
     "coordinators": coordinators.Simulation,
     "partitions": partitions.Simulation,
     "groups": groups.Simulation,
+    "kafka-groups": partial(groups.Simulation, kafka=True),
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
     "coordinators": coordinators.MUTANTS,
     "partitions": partitions_mutants.MUTANTS,
     "groups": groups_mutants.MUTANTS,
+    "kafka-groups": groups_mutants.MUTANTS,
 }
 
 

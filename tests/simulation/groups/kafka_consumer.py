@@ -49,6 +49,7 @@ class KafkaConsumer(ABC):
     Attributes:
         positions: The position in each owned partition, or None until the committed offset has been fetched.
         epoch: The generation or the member epoch.
+        stall_us: An additional delay for the next request.
     """
 
     session_timeout_ms = math.inf  # For the checker. A Kafka consumer reads until it learns that it was removed.
@@ -59,6 +60,7 @@ class KafkaConsumer(ABC):
         self.name, self.group_id, self.topics, self.instance_id = name, group_id, topics, instance_id
         self._cluster, self._random = cluster, cluster.random
         self._clock = Clock(cluster.scheduler, cluster.random.uniform(0.98, 1.02), cluster.random.randrange(10_000))
+        self.stall_us = 0
         self._numbers = count(1)
         self._delivered: dict[Any, int] = {}  # The number of the last request that has arrived, by connection key.
         cluster.checker.consumers.append(self)
@@ -137,7 +139,8 @@ class KafkaConsumer(ABC):
         client, server = object(), object()
         cluster.network.attach(server, arrive)
         cluster.network.attach(client, lambda response: process.post(partial(outcome.set_result, response)))
-        cluster.network.send(client, server, client)
+        stall_us, self.stall_us = self.stall_us, 0
+        cluster.scheduler.after(stall_us, cluster.network.send, client, server, client)
         response = outcome.result() if await self._tasks.wait(outcome, timeout_s) else RequestTimeout("No response.")
         if cluster.trace.on:
             cluster.trace.add(self.name, f"sent {request} and received {response!r}")

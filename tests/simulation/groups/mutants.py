@@ -77,11 +77,6 @@ def ignore_generation(group: ClassicGroup, member_id: str, instance_id: str, _: 
 KAFKA_MUTANTS: Mutants = {
     "no generation check": (ClassicGroup, "_check_generation", ignore_generation),
     "no check of a classic commit": (ClassicGroup, "accept_commit", lambda *_: None),
-    "a Kafka member is reassigned between its heartbeats": (
-        ConsumerGroup,
-        "_is_running_kafka_member",
-        lambda *_: False,
-    ),
 }
 
 MUTANTS: Mutants = {

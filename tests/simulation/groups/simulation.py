@@ -66,7 +66,7 @@ class Simulation:
         for consumer in [*self._consumers, *self._kafka_consumers]:
             consumer.shut_down()
         return Result(
-            simulation="groups",
+            simulation="kafka-groups" if self._kafka_consumers else "groups",
             seed=self._seed,
             problem=problem,
             counts={
@@ -341,11 +341,14 @@ class Faults:
         return _event(f"reset {len(streams)} streams") if streams else None
 
     def stall_streams(self) -> Injected | None:
-        """Delays heartbeats for so long that their members may open new streams."""
+        """Delays heartbeats, and one request of each Kafka consumer, for so long that the members may reconnect."""
         streams = [consumer.stream for consumer in self._consumers if consumer.stream and self._random.random() < 0.5]
         for stream in streams:
             stream.stall(self._random.randrange(100_000, 4_000_000))
-        return _event(f"stall {len(streams)} streams") if streams else None
+        for consumer in self._kafka_consumers:
+            consumer.stall_us = self._random.randrange(100_000, 4_000_000)
+        stalled = len(streams) + len(self._kafka_consumers)
+        return _event(f"stall {stalled} connections") if stalled else None
 
     def black_hole(self) -> Injected | None:
         consumer, black_holes = self._pick_consumer(), self._cluster.black_holes
