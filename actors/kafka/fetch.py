@@ -26,8 +26,6 @@ from rayqueue.storage.log import Log
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.
 MAX_WAIT_S = 30.0
-# JSON is typically this many times larger than the columns. The estimate only affects the wasted work.
-JSON_EXPANSION = 4
 MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
 
@@ -258,7 +256,7 @@ def _read_runs(log: Log, offset: int, end: int, max_bytes: int) -> list[RecordRu
 
 def _write_batch(topic: Topic, run: RecordRun, max_bytes: int) -> tuple[bytes, int]:
     """Encodes the first rows of a run that fit, and returns the batch and its number of rows."""
-    size = max(1, run.rows.nbytes) * (JSON_EXPANSION if topic.typed else 1)
+    size = max(1, json_codec(topic).estimate_size(run.rows) if topic.typed else run.rows.nbytes)
     run = run.slice(0, max(1, len(run.offsets) * max_bytes // size))
     if topic.typed:
         return records.write_batch(run, *json_codec(topic).to_records(run.rows), None, max_bytes)

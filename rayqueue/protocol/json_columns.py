@@ -138,6 +138,10 @@ class JsonRows:
         """Returns the rows as objects for `encode_json`."""
         return self._row.write_fields(columns)
 
+    def names_size(self, columns: Sequence[pa.Array]) -> int:
+        """Returns about how many bytes the field names take in the JSON. The size of the columns does not limit it."""
+        return sum(_names_size(name, column) for name, column in zip(self._row.names, columns, strict=True))
+
     def _read_chunk(
         self, texts: Sequence[bytes], rows: range, hook: RowHook | None, max_null_bytes: float
     ) -> tuple[list[pa.Array], float]:
@@ -176,6 +180,13 @@ def bytes_to_json(value: bytes) -> str | dict[str, bytes]:
         return value.decode()
     except UnicodeDecodeError:
         return {"base64": value}  # msgspec encodes bytes as base64.
+
+
+def _names_size(name: str | None, array: pa.Array) -> int:
+    size = 0 if name is None else len(array) * (len(name) + len('"":null,'))
+    if pa.types.is_struct(array.type):
+        return size + sum(map(_names_size, array.type.names, children_of(array)))
+    return size + (_names_size(None, children_of(array)[0]) if array.type.num_fields else 0)
 
 
 def _chunks(texts: Sequence[bytes]) -> Iterator[range]:
@@ -664,7 +675,7 @@ class _Interval(_Form):
 class _Struct(_Form):
     def __init__(self, column: ColumnType, fields: Sequence[ColumnType]) -> None:
         super().__init__(column)
-        self._names = [field.field.name for field in fields]
+        self.names = [field.field.name for field in fields]
         self._forms = list(map(_form, fields))
         self.null_size += sum(form.null_size for form in self._forms)
 
@@ -676,13 +687,13 @@ class _Struct(_Form):
         return self.write_fields(children_of(array)) if self._forms else [{}] * len(array)
 
     def read_fields(self, objects: list[dict[str, Any]], budget: _NullBudget) -> list[pa.Array]:
-        if unknown := set().union(*objects).difference(self._names):
+        if unknown := set().union(*objects).difference(self.names):
             name = min(unknown)
-            similar = difflib.get_close_matches(name[:100], self._names, n=1, cutoff=0.5)
-            hint = f"the closest is {similar[0]!r}" if similar else f"it has {', '.join(self._names[:20])}"
+            similar = difflib.get_close_matches(name[:100], self.names, n=1, cutoff=0.5)
+            hint = f"the closest is {similar[0]!r}" if similar else f"it has {', '.join(self.names[:20])}"
             raise InvalidJson(f"the topic's schema has no such field ({hint:.400})", name)
         arrays = []
-        for name, form in zip(self._names, self._forms, strict=True):
+        for name, form in zip(self.names, self._forms, strict=True):
             try:
                 arrays.append(form.read(list(map(dict.get, objects, repeat(name))), budget))
             except InvalidJson as error:
@@ -692,7 +703,7 @@ class _Struct(_Form):
 
     def write_fields(self, arrays: Sequence[pa.Array]) -> list[dict[str, Any]]:
         columns = [form.write(array) for form, array in zip(self._forms, arrays, strict=True)]
-        return list(map(dict, map(zip, repeat(self._names), zip(*columns, strict=True))))
+        return list(map(dict, map(zip, repeat(self.names), zip(*columns, strict=True))))
 
 
 class _RaggedTensor(_Struct):

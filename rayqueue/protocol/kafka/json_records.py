@@ -13,13 +13,17 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import InvalidRecord
+from rayqueue.errors import InvalidRecord, RecordTooLarge
 from rayqueue.protocol.column_types import fixed_width_values, validity
 from rayqueue.protocol.json_columns import InvalidJson, JsonRows, encode_json
 from rayqueue.protocol.schemas import binary_array, data_fields, declared_type
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20
+# The limit for the field names in the JSON of one call. Each item of a list of structs repeats them.
+MAX_NAMES_BYTES = 256 << 20
+# The text of a value is typically this many times larger than its Arrow form.
+_VALUE_EXPANSION = 2
 _INTEGER_KEY_BYTES = 8
 
 
@@ -94,9 +98,19 @@ class JsonCodec:
             self._check_keys(keys, _key_bytes(columns[self._key_index]))
         return columns
 
+    def estimate_size(self, batch: pa.RecordBatch) -> int:
+        """Returns the approximate size of the result of `to_records`, in bytes."""
+        return _VALUE_EXPANSION * batch.nbytes + self._rows.names_size(batch.columns[:-1])
+
     def to_records(self, batch: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
-        """Returns the keys and the JSON values of a batch with the log schema, as binary arrays."""
+        """Returns the keys and the JSON values of a batch with the log schema, as binary arrays.
+
+        Raises:
+            RecordTooLarge: The field names alone would exceed `MAX_NAMES_BYTES`.
+        """
         columns = batch.columns[:-1]
+        if self._rows.names_size(columns) > MAX_NAMES_BYTES:
+            raise RecordTooLarge("The records are too large to convert to JSON. Read them with rayqueue's consumer.")
         rows = self._rows.write(columns)
         values: list[bytes | None] = list(map(encode_json, rows))
         if self._key_index is None:

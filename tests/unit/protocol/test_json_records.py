@@ -287,6 +287,16 @@ def test_invalid_key_or_tombstone_is_rejected(schema, key_column, key, value):
     assert Topic(schema, key_column).rejected([value], [key]).index == 0
 
 
+def test_small_columns_cannot_become_huge_json():
+    name = "n" * 100_000
+    topic = Topic({"x": pa.list_(pa.struct({name: pa.bool_()}))})
+    batch = topic.produce([b'{"x":[{},{}]}', b'{"x":[%s{}]}' % (b"{}," * 10_000)])
+    first = batch.slice(0, 1)
+    assert topic.codec.estimate_size(first) == pytest.approx(len(topic.consume(first)[1][0]), rel=0.1)
+    with pytest.raises(RecordTooLarge):
+        topic.consume(batch)
+
+
 def test_keys_can_be_required():
     assert Topic(RIDES, "city").rejected([b'{"city":"a"}'] * 2, [b"a", None], require_keys=True).index == 1
 
