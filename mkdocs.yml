@@ -98,6 +98,7 @@ nav:
       - reference/errors.md
       - reference/cli.md
       - reference/settings.md
+      - reference/kafka-protocol.md
   - Development:
       - development/architecture.md
       - development/protocol.md

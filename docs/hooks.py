@@ -1,4 +1,4 @@
-"""MkDocs hook that generates the CLI reference and the settings reference from the code.
+"""MkDocs hook that generates the references of the CLI, the settings and the Kafka APIs from the code.
 
 It replaces each `<!-- generated: NAME -->` comment in a page with the Markdown that `GENERATORS[NAME]` returns.
 """
@@ -15,6 +15,7 @@ from rayqueue.cli.main import cli
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
 from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Setting
 from rayqueue.errors import ConfigError
+from rayqueue.protocol.kafka.apis import SUPPORTED
 
 DURATION_UNITS = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("seconds", 1_000)]
 SIZE_UNITS = [("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)]
@@ -69,8 +70,14 @@ def _valid_values(setting: Setting) -> str:
     return ""
 
 
+def kafka_apis() -> str:
+    rows = [f"| {api.name} | {key} | {api.min_version} to {api.max_version} |" for key, api in sorted(SUPPORTED.items())]
+    return "\n".join(["| API | Key | Versions |", "|---|--:|---|", *rows])
+
+
 GENERATORS: dict[str, Callable[[], str]] = {
     "cli": cli_reference,
+    "kafka apis": kafka_apis,
     "client settings": lambda: settings_reference(AdminConfig),
     "producer settings": lambda: settings_reference(ProducerConfig, exclude=AdminConfig.settings()),
     "consumer settings": lambda: settings_reference(ConsumerConfig, exclude=AdminConfig.settings()),
