@@ -71,7 +71,9 @@ def _valid_values(setting: Setting) -> str:
 
 
 def kafka_apis() -> str:
-    rows = [f"| {api.name} | {key} | {api.min_version} to {api.max_version} |" for key, api in sorted(SUPPORTED.items())]
+    rows = [
+        f"| {api.name} | {key} | {api.min_version} to {api.max_version} |" for key, api in sorted(SUPPORTED.items())
+    ]
     return "\n".join(["| API | Key | Versions |", "|---|--:|---|", *rows])
 
 

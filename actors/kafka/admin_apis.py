@@ -6,6 +6,7 @@ waits until this process has loaded the change, so that the client's next reques
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import uuid
 from collections import Counter
@@ -285,9 +286,10 @@ class AdminApis:
             ]
         }
 
-    def _describe_configs(self, request: KafkaRequest) -> Message:
+    async def _describe_configs(self, request: KafkaRequest) -> Message:
         body, results = request.body, list[Message]()
         for resource in body["resources"]:
+            await asyncio.sleep(0)  # Describing thousands of topics must not delay the records and the heartbeats.
             kind, name = _resource_key(resource)
             try:
                 if len(results) >= MAX_DESCRIBED_RESOURCES:

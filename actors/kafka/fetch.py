@@ -21,6 +21,7 @@ from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.records import RecordRun
+from rayqueue.replication.context import READ_THREADS
 from rayqueue.replication.partition import NO_EPOCH, Partition
 from rayqueue.storage.log import Log
 
@@ -36,7 +37,7 @@ class _PartitionFetch:
 
     Attributes:
         offset: The offset after the batches that have been read.
-        available_bytes: What is left of the partition's limit. It is 0 once the partition has more data than fits.
+        available_bytes: What is left of the partition's limit.
         response: The partition's entry in the response.
     """
 
@@ -47,6 +48,21 @@ class _PartitionFetch:
     available_bytes: int
     response: Message
     batches: list[bytes] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _ResponseSize:
+    """The size of the records in a response.
+
+    Attributes:
+        is_full: Whether no further partition is read.
+        is_complete: Whether the response must be sent without waiting for `min_bytes`.
+    """
+
+    max_bytes: int
+    used_bytes: int = 0
+    is_full: bool = False
+    is_complete: bool = False
 
 
 @dataclass(slots=True)
@@ -130,6 +146,8 @@ class FetchApi:
         self._partitions = partitions
         self._context = partitions.manager.context
         self._remainders = RemainderCache(self._context.loop)
+        # Conversions wait here and not in the pool's queue, where they would delay followers and native consumers.
+        self._converting = asyncio.Semaphore(READ_THREADS)
         server.register(apis.FETCH, self._fetch)
 
     async def _fetch(self, request: KafkaRequest) -> Message:
@@ -151,23 +169,22 @@ class FetchApi:
         """Reads until the response has `min_bytes`, a partition has an error or is full, or the time has passed."""
         loop = self._context.loop
         deadline_s, delayed = loop.time() + wait_s, DelayedFetch(loop)
-        size, is_complete = 0, not fetches
+        size = _ResponseSize(max_bytes, is_complete=not fetches)
         try:
             while True:
                 for fetch in fetches:
                     try:
-                        size += await self._read(fetch, delayed, max_bytes - size, is_first=not size)
-                        is_complete |= not fetch.available_bytes and size > 0
+                        await self._read(fetch, delayed, size)
                     except RayQueueError as error:
-                        fetch.response["error_code"], fetch.batches, is_complete = error_code(error.code), [], True
-                if is_complete or size >= min_bytes or loop.time() >= deadline_s:
+                        fetch.response["error_code"], fetch.batches, size.is_complete = error_code(error.code), [], True
+                if size.is_complete or size.is_full or size.used_bytes >= min_bytes or loop.time() >= deadline_s:
                     return
                 await delayed.wait(deadline_s)
         finally:
             delayed.close()
 
-    async def _read(self, fetch: _PartitionFetch, delayed: DelayedFetch, available_bytes: int, is_first: bool) -> int:
-        """Adds the new records of a partition to its response, and returns their size.
+    async def _read(self, fetch: _PartitionFetch, delayed: DelayedFetch, size: _ResponseSize) -> None:
+        """Adds the new records of a partition to its response.
 
         The first record of a response is returned even if it exceeds the limits, so that a consumer can always make
         progress (KIP-74).
@@ -181,24 +198,24 @@ class FetchApi:
         response["log_start_offset"] = log.start_offset
         if not log.start_offset <= fetch.offset <= log.end_offset:
             raise OffsetOutOfRange(f"Offset {fetch.offset} is outside partition {partition}.")
-        if fetch.offset >= high_watermark:
-            return 0
+        if fetch.offset >= high_watermark or size.is_full:
+            return
+        runs, available_bytes = self._remainders.take(partition, fetch.offset), size.max_bytes - size.used_bytes
         limit = min(available_bytes, fetch.available_bytes)
-        if limit <= 0 and not is_first:
-            fetch.available_bytes = 0
-            return 0
-        runs = self._remainders.take(partition, fetch.offset)
-        converted = await partition.read_log(partial(_convert, topic, runs, fetch.offset, high_watermark, limit))
-        if len(converted.data) > limit and not is_first:
-            fetch.available_bytes = 0
-            return 0
+        async with self._converting:
+            converted = await partition.read_log(partial(_convert, topic, runs, fetch.offset, high_watermark, limit))
+        if size.used_bytes and len(converted.data) > available_bytes:
+            size.is_full = True
+            return
         if converted.remainder:
             self._remainders.put(partition, converted.next_offset, converted.remainder)
         fetch.batches.append(converted.data)
         fetch.offset = converted.next_offset
-        has_more = fetch.offset < high_watermark
-        fetch.available_bytes = 0 if has_more else max(0, fetch.available_bytes - len(converted.data))
-        return len(converted.data)
+        fetch.available_bytes -= len(converted.data)
+        size.used_bytes += len(converted.data)
+        # A read decodes a whole Arrow batch, which is wasteful for the last few bytes of a response.
+        size.is_full = size.used_bytes >= size.max_bytes * 3 // 4
+        size.is_complete |= fetch.offset < high_watermark or fetch.available_bytes <= 0
 
 
 def _start_fetch(key: str | bytes, entry: Message) -> _PartitionFetch:

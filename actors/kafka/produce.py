@@ -31,9 +31,6 @@ from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBat
 from rayqueue.protocol.schemas import TIMESTAMP_TYPE
 from rayqueue.replication.partition import NO_EPOCH, Partition
 
-# The loop converts a request up to this size itself, which includes the largest one that clients send by default.
-# Larger requests go to the validation pool. So do compressed batches and JSON, whose size does not bound their work.
-MAX_INLINE_BYTES = (1 << 20) + SMALL_FRAME_BYTES
 # Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
 MAX_UNACKNOWLEDGED_PARTITIONS = 10_000
@@ -97,8 +94,9 @@ class ProduceSession:
         for topic in topics:
             key, entries = topic_key(topic), topic.pop("partition_data")
             topic["partition_responses"] = [self._accept(request, key, entry, appends) for entry in entries]
+        # The loop converts small requests itself. The size of compressed batches and of JSON does not bound their work.
         is_simple = not any(append.topic.typed or append.source.codec != "none" for append in appends)
-        if is_simple and request.size <= MAX_INLINE_BYTES:
+        if is_simple and request.size <= SMALL_FRAME_BYTES:
             return self._append(request, self._convert_all(appends))
         request.connection.pause_reading()  # The next request must not overtake this one.
         self._memory.charge(request.size)

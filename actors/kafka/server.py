@@ -145,8 +145,8 @@ class KafkaSession:
     async def _dispatch_when_ready(self, api: KafkaApi, version: int, frame: memoryview) -> None:
         """Loads the schemas on first use, so that a cluster without Kafka clients does not pay for them."""
         actor = self._actor
-        self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
         try:
+            self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
             # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")

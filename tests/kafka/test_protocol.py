@@ -194,6 +194,25 @@ def test_fetch_starts_at_its_offset_and_returns_at_least_one_record(env):
     assert (values_of(connection.fetch(topic, 10)), limited["high_watermark"]) == ([], 10)
 
 
+def test_fetch_stops_at_the_limit_of_the_response(start_cluster):
+    env = start_cluster()
+    topic = env.topic(partitions=5)
+    connection = env.connect_to_leader(topic)
+    for index in range(5):
+        connection.produce(topic, build_batch([bytes(1000)]), index)
+    partitions = [{"partition": index, "partition_max_bytes": 1 << 20} for index in range(5)]
+
+    def records_per_partition(max_bytes):
+        body = {"max_bytes": max_bytes, "topics": [{"topic": topic, "partitions": partitions}]}
+        response = connection.call(apis.FETCH, body, FETCH_VERSION)["responses"][0]["partitions"]
+        assert [partition["high_watermark"] for partition in response] == [1] * 5
+        return [len(values_of(partition)) for partition in response]
+
+    assert records_per_partition(1) == [1, 0, 0, 0, 0]
+    assert records_per_partition(3000) == [1, 1, 0, 0, 0]
+    assert records_per_partition(10_000) == [1] * 5
+
+
 def test_fetch_waits_for_min_bytes(env):
     topic = env.topic()
     consumer, producer = env.connect_to_leader(topic), env.connect_to_leader(topic)

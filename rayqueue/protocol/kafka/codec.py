@@ -23,14 +23,13 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from rayqueue.errors import ProtocolError
-from rayqueue.protocol.api import MAX_LONG_LIST
 
 Message = dict[str, Any]
 
 MAX_STRING_BYTES = 2**15 - 1
-# The limit for all array elements and tagged fields of a message together. It allows every partition of a cluster to
-# be listed in its own topic.
-MAX_ELEMENTS = 2 * MAX_LONG_LIST
+# The limit for all array elements and tagged fields of a message together. It keeps the work for one request, which
+# runs on the event loop, well below the session timeout of the process.
+MAX_ELEMENTS = 25_000
 
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
