@@ -1,4 +1,4 @@
-"""The base classes of the four actors.
+"""The base classes of the actors.
 
 An actor runs one event loop on its own thread. The loop owns all sockets and all state, and it sends the heartbeats.
 Anything that can block runs on the actor's disk pool. The actors are plain Python objects, so that a test cluster can
@@ -22,7 +22,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -88,6 +88,16 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
+class Listener(Protocol):
+    """The server on an actor's port. The methods are those of `Server`."""
+
+    port: int
+
+    async def listen(self, host: str, port: int) -> int: ...
+
+    def close(self) -> None: ...
+
+
 class Actor(ABC, Generic[Options]):
     """A server process with an event loop, a lock, a listener and a status.
 
@@ -95,7 +105,7 @@ class Actor(ABC, Generic[Options]):
     `stop`, `report`, `ready`, `port` and the `call_` methods.
 
     Args:
-        role: "coordinator", "broker", "replica" or "groups".
+        role: "coordinator", "broker", "replica", "groups" or "console".
         options: The actor's options.
         member_id: The id of the broker or coordinator.
         on_failure: Called when the actor must not continue, for example after an exception in a callback or a task.
@@ -106,6 +116,7 @@ class Actor(ABC, Generic[Options]):
     Attributes:
         incarnation: A random id that is different for every start.
         ready: Set while the actor is running.
+        listener: The server that `listen` starts. It is `server` unless the actor speaks another protocol.
         stopping: Whether the actor has stopped serving.
     """
 
@@ -143,6 +154,7 @@ class Actor(ABC, Generic[Options]):
             queued_max_bytes=config.queued_max_bytes,
             allocate=allocate,
         )
+        self.listener: Listener = self.server
         self._started_ms = wall_ms()
         self._status: tuple[str, BaseException | None] = ("starting", None)
         self._locks: list[ProcessLock] = []
@@ -171,7 +183,7 @@ class Actor(ABC, Generic[Options]):
     @property
     def port(self) -> int:
         """The port that the actor listens on, or 0 before it does."""
-        return self.server.port
+        return self.listener.port
 
     def start(self) -> None:
         """Starts the event loop."""
@@ -329,7 +341,7 @@ class Actor(ABC, Generic[Options]):
         deadline = self.loop.time() + PORT_WAIT_S
         while True:
             try:
-                await self.server.listen(host, port)
+                await self.listener.listen(host, port)
                 break
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
@@ -349,7 +361,7 @@ class Actor(ABC, Generic[Options]):
             try:
                 await self.run_blocking(write_file, port_file, b"%d\n" % self.port)
             except StorageError:
-                self.server.close()
+                self.listener.close()
                 raise
 
     def halt(self, error: RayQueueError) -> None:
@@ -387,9 +399,9 @@ class Actor(ABC, Generic[Options]):
 
     def _begin_closing(self) -> asyncio.Task[None]:
         async def close() -> None:
-            self.server.close()
+            self.listener.close()
             await _cancel(set(self._tasks))
-            self.server.close()  # A task may have opened the listener before it was cancelled.
+            self.listener.close()  # A task may have opened the listener before it was cancelled.
             await self.close()
 
         if self._closing is None:
@@ -466,7 +478,7 @@ class KnownCoordinators(msgspec.Struct):
 
 
 class BrokerActor(Actor[BrokerOptions]):
-    """An actor that belongs to a broker: the broker itself, a replica actor or a group coordinator.
+    """An actor that belongs to a broker: the broker itself, a replica actor, a group coordinator or the console.
 
     It registers with the active coordinator at every start, sends heartbeats and follows the metadata log. A typical
     `run` calls `acquire_lock`, `listen`, `register` and `set_running`. The keyword arguments are those of `Actor`.

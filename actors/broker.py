@@ -55,6 +55,8 @@ class Broker(BrokerActor):
         start_replica: Starts the replica actor with a number unless it exists, without waiting for it. The numbers
             from `pool_size` on are standbys.
         start_groups: Starts the group coordinator in the same way.
+        start_console: Starts the console in the same way.
+        stop_console: Stops the console that this broker has started, if there is one.
     """
 
     def __init__(
@@ -62,12 +64,18 @@ class Broker(BrokerActor):
         options: BrokerOptions,
         start_replica: Callable[[int], None],
         start_groups: Callable[[], None],
+        start_console: Callable[[], None] = lambda: None,
+        stop_console: Callable[[], None] = lambda: None,
         **keywords: Any,
     ) -> None:
         super().__init__("broker", options, **keywords)
         self._start_replica = start_replica
         self._start_groups = start_groups
+        self._start_console = start_console
+        self._stop_console = stop_console
         self._needs_group_coordinator = False
+        self._needs_console = False
+        self._may_have_console = options.config.console_enable  # An earlier process may have started one.
         self._cluster = ClusterService(self)
         self.server.register(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
@@ -152,6 +160,13 @@ class Broker(BrokerActor):
             self._needs_group_coordinator = True
             # The first consumer is waiting, so the start does not wait for the supervisor's next check.
             self.spawn(self._try_start("the group coordinator", self._start_groups))
+        options = self.options
+        # In a new cluster, the console waits for the replica actors, so that it does not delay their start.
+        self._needs_console = (
+            options.config.console_enable
+            and state.console_broker() == options.broker_id
+            and all((options.broker_id, slot) in state.replica_actors for slot in range(options.pool_size))
+        )
 
     def supervised_processes(self) -> list[Supervised]:
         options = self.options
@@ -159,11 +174,27 @@ class Broker(BrokerActor):
         processes = [Supervised(options.replica_lock(slot), partial(self._start_replica, slot)) for slot in slots]
         if self._needs_group_coordinator:
             processes.append(Supervised(options.groups_lock, self._start_groups))
+        if self._needs_console:
+            processes.append(Supervised(options.console_lock, self._place_console))
+        elif self._may_have_console:
+            self._place_console()
         try:
             processes += [Supervised(lock) for lock in Path(options.data_dir).glob("coordinator-*/lock")]
         except OSError as error:
             log.warning("Failed to list the coordinators in %s: %s", options.data_dir, error)
         return processes
+
+    def _place_console(self) -> None:
+        """Starts or stops the console of this node. A failure is only logged, because the broker is not affected."""
+        try:
+            if self._needs_console:
+                self._may_have_console = True
+                self._start_console()
+            else:
+                self._stop_console()
+                self._may_have_console = False
+        except Exception as error:  # Ray raises many types. The supervisor's next check retries.
+            log.warning("Failed to start or stop the console: %r", error)
 
     async def _start_standbys(self) -> None:
         """Starts the standbys after the replica actors have registered, so that they do not compete for the CPU."""

@@ -33,6 +33,7 @@ from rayqueue.actors.options import (
     PlacementReport,
     ProcessReport,
     broker_name,
+    console_url,
     coordinator_name,
     group_coordinator_name,
     replica_name,
@@ -113,6 +114,7 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.REGISTER_BROKER,
     rpc.REGISTER_REPLICA_ACTOR,
     rpc.REGISTER_GROUP_ACTOR,
+    rpc.REGISTER_CONSOLE,
     rpc.ALLOCATE_PRODUCER_IDS,
 )
 
@@ -572,6 +574,9 @@ class Coordinator(Actor[CoordinatorOptions]):
         replica_actors = [actor for _, actor in sorted(state.replica_actors.items())]
         incarnations = [broker.incarnation for broker in brokers] + [actor.incarnation for actor in replica_actors]
         everything = rpc.MetadataRequest(None)
+        config = self.options.config
+        console_broker = state.console_broker() if config.console_enable else None
+        console = state.console if state.console and state.console.broker_id == console_broker else None
         return ClusterOverview(
             bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in brokers]),
             options=dataclasses.replace(self.options, member_token=""),
@@ -583,6 +588,8 @@ class Coordinator(Actor[CoordinatorOptions]):
             sessions=set(filter(controller.has_session, incarnations)),
             missing=self._missing_actors(controller, quorum),
             placement=self.placer.report if self.placer else PlacementReport(),
+            console_broker=console_broker,
+            console_url=console_url(config, console.host, console.port) if console else None,
         )
 
     def _missing_actors(self, controller: Controller, quorum: QuorumStatus) -> dict[str, str]:

@@ -13,11 +13,13 @@ import msgspec
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
 from rayqueue.coordination.placement import (
+    CONSOLE_PORT_OFFSET,
     COORDINATOR_PORT_OFFSET,
     DEFAULT_POOL_SIZE_MAX,
     GROUPS_PORT_OFFSET,
     REPLICA_PORT_OFFSET,
 )
+from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.raft.messages import Membership, Voter
 from rayqueue.raft.raft import QuorumStatus
@@ -95,7 +97,7 @@ class CoordinatorOptions(ActorOptions):
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerOptions(ActorOptions):
-    """The options of a broker, of its replica actors and of its group coordinator.
+    """The options of a broker and of the other processes that it starts.
 
     Attributes:
         broker_id: The id of the broker.
@@ -126,6 +128,11 @@ class BrokerOptions(ActorOptions):
         """The lock file of the group coordinator."""
         return self.directory / "locks" / "groups"
 
+    @property
+    def console_lock(self) -> Path:
+        """The lock file of the console."""
+        return self.directory / "locks" / "console"
+
     def replica_lock(self, slot: int) -> Path:
         """Returns the lock file of a slot."""
         return self.directory / "locks" / f"replica-{slot}"
@@ -140,6 +147,11 @@ class BrokerOptions(ActorOptions):
         """The configured port of the group coordinator, or 0."""
         return self.config.port + GROUPS_PORT_OFFSET + self.broker_id if self.config.port else 0
 
+    @property
+    def console_port(self) -> int:
+        """The configured port of the console, or 0."""
+        return self.config.console_port or (self.config.port + CONSOLE_PORT_OFFSET if self.config.port else 0)
+
     def replica_port(self, slot: int) -> int:
         """Returns the configured port of a slot, or 0."""
         if not self.config.port:
@@ -153,7 +165,7 @@ class ProcessReport(msgspec.Struct):
     """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
 
     Attributes:
-        role: "coordinator", "broker", "replica" or "groups".
+        role: "coordinator", "broker", "replica", "groups" or "console".
         state: "starting", "waiting", "running" or "failed".
         problem: Why the actor is not running, or a problem that it has although it is running.
         error: The code of the error that corresponds to `problem`, or 0.
@@ -225,6 +237,8 @@ class ClusterOverview(msgspec.Struct):
         sessions: The incarnations of the brokers and replica actors that have a session.
         missing: The actors that should be running but are not ready, by name, each with the reason.
         placement: The placer's report.
+        console_broker: The broker whose node should run the console, or None if the console is disabled.
+        console_url: The URL at which that console has registered, or None if it has never done so.
     """
 
     bootstrap_servers: str
@@ -237,6 +251,8 @@ class ClusterOverview(msgspec.Struct):
     sessions: set[str]
     missing: dict[str, str]
     placement: PlacementReport
+    console_broker: int | None = None
+    console_url: str | None = None
 
 
 def coordinator_name(cluster: str, coordinator_id: int) -> str:
@@ -257,3 +273,13 @@ def replica_name(cluster: str, broker_id: int, number: int) -> str:
 def group_coordinator_name(cluster: str, broker_id: int) -> str:
     """Returns the name of a group coordinator's Ray actor."""
     return f"{broker_name(cluster, broker_id)}/groups"
+
+
+def console_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of the console's Ray actor."""
+    return f"{broker_name(cluster, broker_id)}/console"
+
+
+def console_url(config: BrokerConfig, host: str, port: int) -> str:
+    """Returns the URL of a console that listens at an address."""
+    return f"{'https' if config.security_protocol == 'SSL' else 'http'}://{format_address(host, port)}"

@@ -17,8 +17,8 @@ class ProcessStatus:
     """The state of one process of the cluster.
 
     Attributes:
-        role: `"coordinator"`, `"broker"`, `"replica"`, `"standby"` for a spare replica actor, or `"groups"` for a group
-            coordinator.
+        role: `"coordinator"`, `"broker"`, `"replica"`, `"standby"` for a spare replica actor, `"groups"` for a group
+            coordinator, or `"console"`.
         broker_id: The broker that the process belongs to, or -1.
         slot: The number of a replica actor within its broker, or -1.
         state: `"running"`, `"starting"`, `"waiting"`, `"failed"`, or `"gone"` if the process does not respond.
@@ -175,6 +175,8 @@ class ClusterStatus:
         voters: The ids of the coordinators that vote in the metadata quorum.
         groups: The consumer groups, sorted by name. A very long list is truncated.
         more_groups: The number of groups that are not listed.
+        console_url: The URL of the web console. It is `None` if the console is disabled or has not started yet, or if
+            the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
     """
 
     name: str
@@ -190,6 +192,7 @@ class ClusterStatus:
     voters: list[int] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     more_groups: int = 0
+    console_url: str | None = None
 
     @property
     def healthy(self) -> bool:
@@ -278,6 +281,7 @@ class ClusterStatus:
         counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
         fields = {
             "Bootstrap servers": self.bootstrap_servers or "none",
+            "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
             "Data directory": self.data_dir,
             "Partitions": ", ".join([f"{self.partitions} total", *counts]),
@@ -313,6 +317,12 @@ class ClusterStatus:
 
     def __repr__(self) -> str:
         return self.format()
+
+    def _console_summary(self) -> str:
+        consoles = [process for process in self.processes if process.role == "console"]
+        if not consoles or any(process.state == "running" for process in consoles):
+            return self.console_url or ""
+        return consoles[0].state + (f": {consoles[0].problem}" if consoles[0].problem else "")
 
     def _process_summary(self) -> list[str]:
         rows = [_process_row(p) for p in self.processes if p.role in ("coordinator", "broker")]
@@ -377,8 +387,10 @@ def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[st
         for node_id, names in lost.items()
     ]
     for actor, p in processes.items():
-        if (p.role, p.state) == ("standby", "starting") or (p.state == "gone" and p.node_id in lost):
-            continue  # The cluster does not need a standby to serve requests, and lost nodes are listed above.
+        if p.role == "console" or (p.role, p.state) == ("standby", "starting"):
+            continue  # The cluster does not need these processes to serve requests.
+        if p.state == "gone" and p.node_id in lost:
+            continue
         if p.state != "running":
             verb = "has" if p.state == "failed" else "is"
             problems.append(f"{actor} {verb} {p.state}" + (f": {p.problem}" if p.problem else "."))

@@ -406,9 +406,10 @@ def shut_down_cluster(name: str) -> bool:
     coordinators = ray_actors.find_all(name, "coordinator")
     ray_actors.stop(coordinators)
     # Brokers would restart the other actors, and group coordinators write to replica actors.
-    for role in ("broker", "groups", "replica"):
+    for role in ("broker", "console", "groups", "replica"):
         handles = ray_actors.find_all(name, role)
-        ray_actors.stop(handles)
+        if role != "console":  # It needs no clean stop, and it must not delay the others.
+            ray_actors.stop(handles)
         processes |= ray_actors.actor_pids(name)  # An actor that has just started had no pid before.
         for handle in handles.values():
             ray_actors.kill(handle)

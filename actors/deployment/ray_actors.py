@@ -29,6 +29,7 @@ from rayqueue.actors.options import (
     CoordinatorOptions,
     ProcessReport,
     broker_name,
+    console_name,
     coordinator_name,
     group_coordinator_name,
     replica_name,
@@ -53,7 +54,7 @@ MAX_CONCURRENCY = 8
 NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
 
 _CLUSTER_NAME = re.compile(r"[a-zA-Z0-9._-]{1,100}")
-_ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica)(?:-(\d+))?)?")
+_ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica|console)(?:-(\d+))?)?")
 
 
 class _RayActor:
@@ -122,7 +123,11 @@ class Broker(_RayActor):
 
         set_up_process(options.log_file, options.log_level)
         self._server = broker.Broker(
-            options, partial(start_replica, options), partial(start_group_coordinator, options)
+            options,
+            partial(start_replica, options),
+            partial(start_group_coordinator, options),
+            partial(start_console, options),
+            partial(stop_console, options),
         )
 
     def controlled_shutdown(self, timeout_s: float) -> int:
@@ -145,6 +150,14 @@ class GroupCoordinator(_RayActor):
         self._server = group_coordinator.GroupCoordinator(options)
 
 
+class Console(_RayActor):
+    def __init__(self, options: BrokerOptions) -> None:
+        from rayqueue.console import actor
+
+        set_up_process(options.log_file, options.log_level)
+        self._server = actor.Console(options)
+
+
 # Names
 
 
@@ -152,7 +165,7 @@ class ActorName(NamedTuple):
     """The parts of an actor's name.
 
     Attributes:
-        role: "coordinator", "broker", "replica" or "groups".
+        role: "coordinator", "broker", "replica", "groups" or "console".
         member_id: The id of the coordinator or broker.
         number: The number of a replica actor, or -1.
     """
@@ -367,13 +380,24 @@ def start_group_coordinator(options: BrokerOptions) -> None:
     _start(GroupCoordinator, group_coordinator_name(options.name, options.broker_id), options)
 
 
+def start_console(options: BrokerOptions) -> None:
+    """Starts the console on a broker's node, unless it exists."""
+    _start(Console, console_name(options.name, options.broker_id), options)
+
+
+def stop_console(options: BrokerOptions) -> None:
+    """Kills the console on a broker's node, if there is one. It has no state that needs a clean stop."""
+    if (handle := find(console_name(options.name, options.broker_id))) is not None:
+        kill(handle)
+
+
 def stop(handles: dict[str, Any]) -> None:
     """Stops actors cleanly and concurrently. The caller kills them afterwards, whether or not they responded."""
     call_all(handles, "stop", timeout_s=STOP_TIMEOUT_S, level=logging.WARNING)
 
 
 def stop_broker(cluster: str, broker_id: int) -> None:
-    """Stops and kills a broker, its replica actors and its group coordinator."""
+    """Stops and kills a broker and the other processes that it has started."""
     broker = broker_name(cluster, broker_id)
     handles = find_each(name for name in actor_names(cluster) if f"{name}/".startswith(f"{broker}/"))
     # The broker stops first, because it would restart the others. The standbys are next, because they would take over.
@@ -381,7 +405,8 @@ def stop_broker(cluster: str, broker_id: int) -> None:
     order = sorted(handles, key=lambda actor: (actor != broker, actor not in without_slot))
     try:
         for actor in order:
-            stop({actor: handles[actor]})
+            if ActorName.parse(actor).role != "console":  # It needs no clean stop, and it must not delay the others.
+                stop({actor: handles[actor]})
     finally:
         # This also runs after Ctrl-C, because a stopped actor is not replaced while it keeps its name. The broker's
         # name is released last, so that its successor does not find the old actors.

@@ -11,6 +11,7 @@ from rayqueue.actors.options import (
     ClusterOverview,
     ProcessReport,
     broker_name,
+    console_name,
     coordinator_name,
     group_coordinator_name,
     replica_name,
@@ -34,7 +35,7 @@ from rayqueue.protocol.kafka import apis
 OVERVIEW_TIMEOUT_S = 5.0
 
 # The order in which the processes of one broker are listed.
-_ROLE_ORDER = ("coordinator", "broker", "replica", "standby", "groups")
+_ROLE_ORDER = ("coordinator", "broker", "replica", "standby", "groups", "console")
 
 
 @on_cluster
@@ -82,6 +83,7 @@ def collect_status(name: str) -> ClusterStatus:
         topics=[_describe_topic(topic, serving) for topic in cluster.metadata.topics],
         problems=problems,
         voters=sorted(voter.coordinator_id for voter in cluster.quorum.membership.voters),
+        console_url=cluster.console_url,
     )
     problems += drain_problems(status) + partition_problems(status)
     return status
@@ -96,6 +98,8 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
     for broker in cluster.brokers:
         actors.add(broker_name(name, broker.broker_id))
         actors.update(replica_name(name, broker.broker_id, slot) for slot in range(broker.pool_size))
+    if cluster.console_broker is not None:
+        actors.add(console_name(name, cluster.console_broker))
     for topic in cluster.metadata.topics:
         if topic.name == GROUPS_TOPIC:
             for partition in topic.partitions:
@@ -105,7 +109,8 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
 
 def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> dict[str, ProcessStatus]:
     """Returns the status of each actor by name, in the order for display."""
-    reports = ray_actors.reports(ray_actors.find_each(actors))
+    handles = ray_actors.find_each(actors)
+    reports = ray_actors.reports(handles)
     pending = ray_actors.pending_actor_names()
     brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
     coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
@@ -119,7 +124,8 @@ def _describe_processes(actors: set[str], cluster: ClusterOverview | None) -> di
         is_standby = name.role == "replica" and is_spare and (report is None or report.slot < 0)
         if report is None:
             record = (coordinators if name.role == "coordinator" else brokers).get(name.member_id)
-            state, problem = ("starting", "") if actor in pending else ("gone", "the process is not responding")
+            is_starting = actor in pending or (name.role == "console" and actor not in handles)
+            state, problem = ("starting", "") if is_starting else ("gone", "the process is not responding")
             report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")
         drain = drains.get(name.member_id, "") if name.role == "broker" else ""
         processes[actor] = _describe_process(name, report, is_standby, drain)

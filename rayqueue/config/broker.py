@@ -104,6 +104,24 @@ class BrokerConfig(Config, kind="broker"):
         "Path of the PEM file with the certificate's unencrypted private key, on every node. If it is not set, the "
         "key must be in the certificate file.",
     )
+    console_enable: bool = setting(
+        True, boolean, "Whether the cluster runs the web console, which also serves the Prometheus metrics."
+    )
+    console_port: int = setting(
+        0,
+        integer(0, 65_535),
+        "Port of the web console. With 0, it is `port` + 999 if `port` is set. Otherwise the console picks a free port "
+        "and keeps it across restarts.",
+    )
+    console_read_only: bool = setting(
+        False, boolean, "Whether the web console rejects all changes, such as creating topics and producing records."
+    )
+    console_allowed_hosts: str | None = setting(
+        None,
+        optional(text),
+        "Comma-separated host names under which browsers reach the web console, such as that of a proxy. A name can "
+        "contain `*`. IP addresses, `localhost`, the node's host name and the advertised host are always allowed.",
+    )
     broker_heartbeat_interval_ms: int = setting(
         500,
         milliseconds(10, 60_000),
@@ -259,7 +277,7 @@ class BrokerConfig(Config, kind="broker"):
         Raises:
             ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
         """
-        mapping = _as_mapping(given)
+        mapping = as_mapping(given)
         topic = {key: value for key, value in mapping.items() if TopicConfig.find(str(key))}
         broker = {key: value for key, value in mapping.items() if key not in topic}
         TopicConfig.parse(topic)
@@ -281,7 +299,8 @@ def default_data_dir(cluster: str, environment: Mapping[str, str]) -> str:
     return environment.get("RAYQUEUE_DATA_DIR") or f"~/.rayqueue/{cluster}"
 
 
-def _as_mapping(given: Any) -> Mapping[str, Any]:
+def as_mapping(given: Any) -> Mapping[str, Any]:
+    """Returns the settings in a dict or a pydantic model, without validating them."""
     if given is None:
         return {}
     if isinstance(given, Mapping):

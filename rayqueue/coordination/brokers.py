@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from rayqueue.coordination import drains, partitions
 from rayqueue.coordination.metadata import (
     BROKER,
+    CONSOLE,
     COORDINATOR,
     GROUPS,
     ActorFencingRecord,
@@ -21,6 +22,7 @@ from rayqueue.coordination.metadata import (
     BrokerFencingRecord,
     BrokerRecord,
     ClusterState,
+    ConsoleRecord,
     ControlledShutdownRecord,
     ControllerResult,
     CoordinatorRecord,
@@ -42,6 +44,7 @@ from rayqueue.protocol.controller import (
     ControlledShutdownResponse,
     ProducerIdBlock,
     RegisterBroker,
+    RegisterConsole,
     RegisterCoordinator,
     Registered,
     RegisterGroupActor,
@@ -334,6 +337,20 @@ def register_group_actor(image: MetadataImage, request: RegisterGroupActor) -> C
         raise BrokerNotAvailable(f"Broker {request.broker_id} has not registered yet.")
     record = GroupActorRecord(request.broker_id, request.incarnation, request.host, request.port)
     return _registered([] if image.state.group_actors.get(request.broker_id) == record else [record])
+
+
+def register_console(image: MetadataImage, request: RegisterConsole) -> ControllerResult:
+    """Registers the console.
+
+    Raises:
+        ProcessReplaced: A newer process has registered.
+        BrokerNotAvailable: The console belongs on the node of another broker.
+    """
+    _check_not_superseded(image, CONSOLE, request.incarnation)
+    if request.broker_id != (broker_id := image.state.console_broker()):
+        raise BrokerNotAvailable(f"The console belongs to broker {broker_id}, not to broker {request.broker_id}.")
+    record = ConsoleRecord(request.broker_id, request.incarnation, request.host, request.port)
+    return _registered([] if image.state.console == record else [record])
 
 
 # --- Other requests from brokers ---

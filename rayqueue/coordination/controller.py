@@ -203,6 +203,7 @@ COMMANDS: dict[type, _Handler] = {
     messages.RegisterBroker: _with_image(brokers.register_broker),
     messages.RegisterReplicaActor: _with_image(brokers.register_replica_actor),
     messages.RegisterGroupActor: _with_image(brokers.register_group_actor),
+    messages.RegisterConsole: _with_image(brokers.register_console),
 }
 
 

@@ -42,6 +42,8 @@ ActorKey = tuple[int, int]
 # Any other process is identified by the id of its broker or coordinator and one of these values in place of a slot.
 ProcessKey = tuple[int, int]
 BROKER, COORDINATOR, GROUPS = -1, -2, -3
+# A cluster has one console, so its key does not depend on the broker.
+CONSOLE: ProcessKey = (0, -4)
 
 _SUPERSEDED_MAX = 16
 _BUILT_IN_CONFIGS = {name: to_text(setting.default) for name, setting in TopicConfig.settings().items()}
@@ -317,6 +319,15 @@ class LoweredMinIsrRecord(_Record, frozen=True, tag=19):
     previous: str | None
 
 
+class ConsoleRecord(_Record, frozen=True, tag=20):
+    """Registers the process of the web console. It only publishes the address. The controller never waits for it."""
+
+    broker_id: int
+    incarnation: str
+    host: str
+    port: int
+
+
 Record = (
     ClusterRecord
     | BrokerRecord
@@ -337,6 +348,7 @@ Record = (
     | RetireCoordinatorRecord
     | UnregisterCoordinatorRecord
     | LoweredMinIsrRecord
+    | ConsoleRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -445,6 +457,7 @@ class ClusterState:
         replica_counts: The number of replicas on each broker.
         retiring: The ids of the coordinators that are leaving the quorum.
         group_actors: The group coordinators by broker id.
+        console: The console that registered last, or None.
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
@@ -461,6 +474,7 @@ class ClusterState:
         self.brokers: dict[int, BrokerRecord] = {}
         self.replica_actors: dict[ActorKey, ReplicaActorRecord] = {}
         self.group_actors: dict[int, GroupActorRecord] = {}
+        self.console: ConsoleRecord | None = None
         self.fenced_brokers: set[int] = set()
         self.fenced_actors: set[ActorKey] = set()
         self.shutting_down: dict[int, str] = {}
@@ -516,6 +530,8 @@ class ClusterState:
                 self.fenced_actors.discard((record.broker_id, record.slot))
             case GroupActorRecord():
                 self.group_actors[record.broker_id] = record
+            case ConsoleRecord():
+                self.console = record
             case ActorFencingRecord():
                 key = record.broker_id, record.slot
                 if self.incarnation_of(key) != record.incarnation:
@@ -629,6 +645,7 @@ class ClusterState:
         records += self.replica_actors.values()
         records += [ActorFencingRecord(*key, self.incarnation_of(key), True) for key in sorted(self.fenced_actors)]
         records += self.group_actors.values()
+        records += [self.console] if self.console else []
         records += [RemoveTopicRecord(topic_id) for topic_id in self.deleted]
         for topic in self.topics.values():
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema, topic.typed, topic.key_column))
@@ -697,8 +714,10 @@ class ClusterState:
     def incarnation_of(self, key: ProcessKey) -> str:
         """Returns the registered incarnation of a process, or "" if it has never registered."""
         number, slot = key
-        process: CoordinatorRecord | BrokerRecord | GroupActorRecord | ReplicaActorRecord | None
-        if slot == COORDINATOR:
+        process: CoordinatorRecord | BrokerRecord | GroupActorRecord | ReplicaActorRecord | ConsoleRecord | None
+        if key == CONSOLE:
+            process = self.console
+        elif slot == COORDINATOR:
             process = self.coordinators.get(number)
         elif slot == BROKER:
             process = self.brokers.get(number)
@@ -751,6 +770,10 @@ class ClusterState:
         """Returns the brokers that need a group coordinator because they have a replica of the offsets topic."""
         topic = self.topics.get(GROUPS_TOPIC)
         return {broker_id for partition in topic.partitions for broker_id in partition.replicas} if topic else set()
+
+    def console_broker(self) -> int | None:
+        """Returns the broker whose node runs the console, which is the one in service with the lowest id."""
+        return min(self.brokers_in_service(), default=None)
 
     def validate(self) -> None:
         """Asserts the invariants."""
@@ -829,6 +852,8 @@ class MetadataImage:
                 self._register((record.coordinator_id, COORDINATOR), record.incarnation)
             case GroupActorRecord():
                 self._register((record.broker_id, GROUPS), record.incarnation)
+            case ConsoleRecord():
+                self._register(CONSOLE, record.incarnation)
             case BrokerRecord():
                 for broker_id, slot in self.state.replica_actors:
                     if broker_id == record.broker_id and slot >= record.pool_size:

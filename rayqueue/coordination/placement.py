@@ -12,6 +12,7 @@ from rayqueue.protocol.controller import DrainReason
 
 # If `port` is set, broker i listens on port + i. The other processes add these offsets.
 GROUPS_PORT_OFFSET = 500
+CONSOLE_PORT_OFFSET = 999
 COORDINATOR_PORT_OFFSET = 1_000
 REPLICA_PORT_OFFSET = 1_016
 PORT_MAX = 60_000

@@ -110,6 +110,13 @@ class MemoryBudget:
         return not self._used or self._used + size <= self._limit
 
 
+def listening_socket(host: str, port: int) -> socket.socket:
+    """Returns a socket that listens at an address. Raises the same errors as `Server.listen`."""
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    dual_stack = host == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
+
+
 class Server:
     """Accepts connections on one port and dispatches their requests.
 
@@ -195,9 +202,7 @@ class Server:
             OSError: The port is in use, or the host is not an address of this machine.
         """
         loop = asyncio.get_running_loop()
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        dual_stack = host == "::" and socket.has_dualstack_ipv6()
-        sock = socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
+        sock = listening_socket(host, port)
         self._listener = await loop.create_server(
             self.new_connection,
             sock=sock,

@@ -436,6 +436,15 @@ class RegisterGroupActor(msgspec.Struct, array_like=True):
     port: int
 
 
+class RegisterConsole(msgspec.Struct, array_like=True):
+    """Registers the process of the web console, which runs on the node of a broker."""
+
+    broker_id: int
+    incarnation: str
+    host: str
+    port: int
+
+
 class Registered(ChangeResponse):
     """The response to every registration."""
 
@@ -494,6 +503,7 @@ REGISTER_BROKER = Api(10_214, "RegisterBroker", RegisterBroker, Registered, memb
 REGISTER_REPLICA_ACTOR = Api(10_215, "RegisterReplicaActor", RegisterReplicaActor, Registered, members_only=True)
 REGISTER_GROUP_ACTOR = Api(10_216, "RegisterGroupActor", RegisterGroupActor, Registered, members_only=True)
 ALLOCATE_PRODUCER_IDS = Api(10_217, "AllocateProducerIds", AllocateProducerIds, ProducerIdBlock, members_only=True)
+REGISTER_CONSOLE = Api(10_218, "RegisterConsole", RegisterConsole, Registered, members_only=True)
 
 
 # --- Heartbeats and Raft ---

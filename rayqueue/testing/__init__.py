@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from rayqueue.config.broker import as_mapping
 from rayqueue.testing.inprocess import InProcessCluster
 from rayqueue.testing.waiting import wait_until
 
@@ -22,7 +23,7 @@ __all__ = ["InProcessCluster", "cluster", "wait_until"]
 
 
 @contextmanager
-def cluster(brokers: int = 1, config: Any = None) -> Iterator[Cluster]:
+def cluster(brokers: int = 1, config: Any = None, console: bool = False) -> Iterator[Cluster]:
     """Runs a temporary cluster on Ray for the duration of a `with` block.
 
     The cluster has a unique name and a temporary data directory, which is deleted at the end of the block. It uses
@@ -31,6 +32,7 @@ def cluster(brokers: int = 1, config: Any = None) -> Iterator[Cluster]:
     Args:
         brokers: The number of brokers. Several brokers can share a Ray node.
         config: Broker settings and topic defaults, as for `rayqueue.start`.
+        console: Whether to run the web console, unless `config` contains `console.enable`.
 
     Yields:
         The running cluster. Pass its `bootstrap_servers` to your clients.
@@ -40,9 +42,18 @@ def cluster(brokers: int = 1, config: Any = None) -> Iterator[Cluster]:
     name = f"test-{uuid.uuid4().hex[:8]}"
     with (
         tempfile.TemporaryDirectory(prefix="rayqueue-") as directory,
-        start(name=name, brokers=brokers, data_dir=directory, config=config) as running,
+        start(name=name, brokers=brokers, data_dir=directory, config=_with_console(config, console)) as running,
     ):
         yield running
+
+
+def _with_console(config: Any, console: bool) -> dict[str, Any]:
+    settings = dict(as_mapping(config))
+    return (
+        settings
+        if "console_enable" in {name.replace(".", "_") for name in settings}
+        else {**settings, "console.enable": console}
+    )
 
 
 def __dir__() -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import re
 import shutil
@@ -17,13 +18,13 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.actors.actor import ConnectorFactory
+from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.actors.group_coordinator import GroupCoordinator
-from rayqueue.actors.options import BrokerOptions, CoordinatorOptions
+from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, console_url
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
@@ -58,6 +59,7 @@ class InProcessCluster:
         config: Broker settings and topic defaults, as for `rayqueue.start`.
         replicas: The number of replica actors per broker. This is not the replication factor.
         coordinators: The number of coordinators. A cluster with three coordinators tolerates the loss of one.
+        console: Whether to run the web console. It takes the place of the setting `console.enable`.
 
     Attributes:
         data_dir: The directory for the cluster's files.
@@ -74,10 +76,16 @@ class InProcessCluster:
     """
 
     def __init__(
-        self, data_dir: str | Path, brokers: int = 1, config: Any = None, replicas: int = 1, coordinators: int = 1
+        self,
+        data_dir: str | Path,
+        brokers: int = 1,
+        config: Any = None,
+        replicas: int = 1,
+        coordinators: int = 1,
+        console: bool = False,
     ) -> None:
         self.data_dir = Path(data_dir)
-        self._config = BrokerConfig.parse(config)
+        self._config = dataclasses.replace(BrokerConfig.parse(config), console_enable=console)
         self._broker_count = brokers
         self._coordinator_count = coordinators
         self._pool_size = replicas
@@ -87,6 +95,7 @@ class InProcessCluster:
         self._brokers: dict[int, Broker] = {}
         self._replicas: dict[tuple[int, int], PartitionReplica] = {}  # By broker id and slot.
         self._groups: dict[int, GroupCoordinator] = {}
+        self._consoles: dict[int, Actor[BrokerOptions]] = {}
         self._stopped: set[tuple[int, int]] = set()  # The slots that their broker must not restart.
         self._starting = threading.Lock()  # A broker's thread and the test can start the same slot concurrently.
         self._disks: defaultdict[int, FaultyDisk] = defaultdict(FaultyDisk)
@@ -108,6 +117,12 @@ class InProcessCluster:
     def bootstrap_servers(self) -> str:
         """The addresses of the running brokers, for the `bootstrap_servers` setting of a client."""
         return format_addresses([(HOST, broker.port) for _, broker in sorted(self._brokers.items())])
+
+    @property
+    def console_url(self) -> str | None:
+        """The URL of the web console, or None if it is not running. It stops and starts with broker 0."""
+        ports = [console.port for console in self._consoles.copy().values() if console.ready.is_set()]
+        return console_url(self._config, HOST, ports[0]) if ports else None
 
     @property
     def active_coordinator_id(self) -> int | None:
@@ -144,6 +159,9 @@ class InProcessCluster:
             self._launch_broker(broker_id)
         self._wait_for_brokers(timeout_s)
         _poll(self._all_coordinators_vote, timeout_s, "The coordinators did not form a quorum")
+        if self._config.console_enable:
+            self._launch_console(self._brokers[0].options)  # The broker would start it up to a second later.
+            _wait_until_ready(self._consoles[0], timeout_s)
 
     def stop(self) -> None:
         """Stops the cluster cleanly and keeps its files. You can start it again."""
@@ -152,6 +170,8 @@ class InProcessCluster:
             coordinator.stop()
         for broker in self._brokers.values():
             broker.stop()
+        for broker_id in list(self._consoles):
+            self._stop_console(broker_id)
         for group_coordinator in self._groups.values():
             group_coordinator.stop()
         with self._starting:
@@ -169,6 +189,7 @@ class InProcessCluster:
         self._stopped |= self._slots(broker_id)
         self._brokers[broker_id].controlled_shutdown()
         self._brokers.pop(broker_id).stop()
+        self._stop_console(broker_id)
         if broker_id in self._groups:
             self._groups.pop(broker_id).stop()
         for slot in range(self._pool_size):
@@ -382,6 +403,8 @@ class InProcessCluster:
             options,
             partial(self._launch_replica, options),
             partial(self._launch_group_coordinator, options),
+            partial(self._launch_console, options),
+            partial(self._stop_console, broker_id),
             connector_factory=self._broker_connector(broker_id),
         )
 
@@ -401,6 +424,18 @@ class InProcessCluster:
         with self._starting:
             if (broker_id, GROUP_COORDINATOR_SLOT) not in self._stopped and broker_id not in self._groups:
                 self._groups[broker_id] = GroupCoordinator(options, connector_factory=self._broker_connector(broker_id))
+
+    def _launch_console(self, options: BrokerOptions) -> None:
+        from rayqueue.console.actor import Console  # Most tests do not need aiohttp.
+
+        broker_id = options.broker_id
+        with self._starting:
+            if broker_id not in self._consoles:
+                self._consoles[broker_id] = Console(options, connector_factory=self._broker_connector(broker_id))
+
+    def _stop_console(self, broker_id: int) -> None:
+        if (console := self._consoles.pop(broker_id, None)) is not None:
+            console.stop()
 
     def _wait_for_brokers(self, timeout_s: float) -> None:
         for broker in self._brokers.values():
@@ -431,7 +466,7 @@ class InProcessCluster:
         return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
 
 
-def _wait_until_ready(server: Broker | Coordinator | GroupCoordinator | PartitionReplica, timeout_s: float) -> None:
+def _wait_until_ready(server: Actor[Any], timeout_s: float) -> None:
     if not server.ready.wait(timeout_s):
         raise RequestTimeout(f"{server!r} did not become ready within {timeout_s:g} s: {server.report()}")
 

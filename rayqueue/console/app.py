@@ -1,0 +1,32 @@
+"""Assembles the console's aiohttp application."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from aiohttp import web
+
+from rayqueue.console import security
+from rayqueue.console.context import CONTEXT, ConsoleContext
+from rayqueue.console.http import error_middleware
+
+STATIC_DIRECTORY = Path(__file__).parent / "static"
+MAX_REQUEST_BYTES = 4 << 20
+
+
+def create_app(context: ConsoleContext) -> web.Application:
+    """Returns the application. It is called on the console's event loop, before the metadata has been loaded."""
+    app = web.Application(middlewares=[error_middleware], client_max_size=MAX_REQUEST_BYTES)
+    app[CONTEXT] = context
+    security.setup(app)
+
+    app.router.add_static("/static", STATIC_DIRECTORY)
+    app.router.add_get("/{view:(?!api/|static/).*}", _serve_page)
+    return app
+
+
+async def _serve_page(request: web.Request) -> web.StreamResponse:
+    """Serves the same page for every view. Its script selects the view from the URL."""
+    if security.is_api_path(request.path):
+        raise web.HTTPNotFound()
+    return web.FileResponse(STATIC_DIRECTORY / "index.html")

@@ -1,0 +1,77 @@
+"""A small blocking HTTP client for the console's API."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import ssl
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+TIMEOUT_S = 30
+
+
+@dataclass
+class Response:
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    @property
+    def error(self) -> tuple[int, str]:
+        """The status and the type of an error response."""
+        return self.status, self.json()["error"]["type"]
+
+
+@dataclass
+class Api:
+    """Sends requests to a console. Keyword arguments are query parameters, and lists in them become JSON."""
+
+    url: str
+    token: str | None = None
+    tls: ssl.SSLContext | None = None
+
+    def request(
+        self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None, **query: Any
+    ) -> Response:
+        with self.open(method, path, body, headers, **query) as response:
+            return Response(response.status, response.headers, response.read())
+
+    def get(self, path: str, **query: Any) -> Response:
+        return self.request("GET", path, **query)
+
+    def post(self, path: str, body: Any) -> Response:
+        return self.request("POST", path, body)
+
+    def events(self, path: str, **query: Any) -> Iterator[tuple[str, Any]]:
+        """Yields the name and the data of each server-sent event."""
+        with self.open("GET", path, **query) as response:
+            assert response.status == 200, response.read()
+            for line in response:
+                if line.startswith(b"event: "):
+                    yield line[7:].decode().strip(), json.loads(response.readline().removeprefix(b"data: "))
+
+    @contextmanager
+    def open(
+        self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None, **query: Any
+    ) -> Iterator[http.client.HTTPResponse]:
+        address = urlsplit(self.url).netloc
+        if self.tls is None:
+            connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
+        else:
+            connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=self.tls)
+        defaults = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        if method != "GET":
+            defaults["Content-Type"] = "application/json"
+        if query:
+            path += "?" + urlencode({k: json.dumps(v) if isinstance(v, list) else v for k, v in query.items()})
+        with closing(connection):
+            connection.request(method, path, None if body is None else json.dumps(body), defaults | dict(headers or {}))
+            with connection.getresponse() as response:
+                yield response
