@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.actors.kafka.topic_matcher import TopicMatcher
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
+from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -313,9 +313,7 @@ class GroupApis:
     async def _match(self, regex: str) -> list[str]:
         if not regex:
             return []
-        return await self._matcher.match(
-            regex, [name for name in self._loader.state.topics if name not in INTERNAL_TOPICS]
-        )
+        return await self._matcher.match(regex, list(self._loader.state.topics))
 
     # Offsets
 
