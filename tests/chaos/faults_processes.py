@@ -7,6 +7,7 @@ from typing import NamedTuple
 from rayqueue.cluster_status import ProcessStatus
 from rayqueue.errors import RayQueueError
 from tests.chaos.member import SESSION_MS
+from tests.chaos.processes import running
 from tests.chaos.waiting import NotYet, pause, until
 from tests.chaos.world import NotPossible, World, killed, named, state, stopped
 
@@ -149,7 +150,7 @@ def stop_node(world: World) -> Outcome:
 
 
 def stop_broker(world: World) -> Outcome:
-    """SIGSTOP of a broker's own process for good: those beside it end it, and another one takes its place."""
+    """Pauses a broker's process until its supervisor kills it, and waits for the replacement."""
     target = world.random.choice(world.processes("broker"))
 
     def replaced() -> bool:
@@ -158,6 +159,9 @@ def stop_broker(world: World) -> Outcome:
 
     with stopped([target.pid]) as seen:
         until(lambda: state(target.pid) != "T", BACK_WAIT_S, f"the end of {target.pid}")
+        pause(SHORT_STOP_S)  # A killed process leaves the stopped state before it exits.
+        if running(target.pid):
+            raise TargetGone(f"a concurrent fault resumed {named(target)}")
         until(replaced, BACK_WAIT_S, f"another process of broker {target.broker_id}")
     return Outcome(named(target), f"{seen}; it was ended, and another one serves")
 

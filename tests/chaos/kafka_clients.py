@@ -6,6 +6,8 @@ The workload therefore runs the same code, and writes the same history, with eit
 from __future__ import annotations
 
 import contextlib
+import functools
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -15,6 +17,16 @@ from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
 
 REQUEST_TIMEOUT_S = 5.0
+# The errors of a request to a group coordinator that is moving, starting or unreachable.
+COORDINATOR_ERRORS = {
+    "NOT_COORDINATOR",
+    "COORDINATOR_NOT_AVAILABLE",
+    "COORDINATOR_LOAD_IN_PROGRESS",
+    "_TIMED_OUT",
+    "_TIMED_OUT_QUEUE",
+    "_TRANSPORT",
+    "_WAIT_COORD",
+}
 
 Listener = Callable[[object, list[TopicPartition]], None]
 
@@ -90,6 +102,7 @@ class KafkaConsumer:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._consumer = confluent_kafka.Consumer(settings)
         self._collected: list[Record] = []
+        self._subscribe: Callable[[], None] = lambda: None
 
     def __enter__(self) -> KafkaConsumer:
         return self
@@ -111,7 +124,9 @@ class KafkaConsumer:
 
             return callback
 
-        self._consumer.subscribe(topics, on_assign=adapt(on_assign), on_revoke=adapt(on_revoke), on_lost=adapt(on_lost))
+        listeners = {"on_assign": adapt(on_assign), "on_revoke": adapt(on_revoke), "on_lost": adapt(on_lost)}
+        self._subscribe = functools.partial(self._consumer.subscribe, topics, **listeners)
+        self._subscribe()
 
     def consume(self, count: int, timeout: float) -> list[Record]:
         """Polls one record at a time, because librdkafka's batch call can return records across a rebalance."""
@@ -121,10 +136,23 @@ class KafkaConsumer:
             if message is None:
                 break
             if message.error():
-                raise KafkaClientError(str(message.error()))
+                self._handle_error(message.error())
+                break
             self._collected.append(Record(message.partition(), message.offset(), message.value()))
         records, self._collected = self._collected, []
         return records
+
+    def _handle_error(self, error: confluent_kafka.KafkaError) -> None:
+        """Raises the error, unless the coordinator failed while the member fetched the offsets of a new assignment.
+
+        librdkafka does not retry that request with any broker. It leaves the partitions idle until they are assigned
+        again, so the application has to rejoin the group.
+        """
+        if error.name() not in COORDINATOR_ERRORS or not error.str().startswith("Failed to fetch committed offset"):
+            raise KafkaClientError(str(error))
+        print(f"Rejoining the group after {error}", file=sys.stderr, flush=True)
+        self._consumer.unsubscribe()
+        self._subscribe()
 
     def commit(self, offsets: list[TopicPartition]) -> None:
         with _translated_errors():

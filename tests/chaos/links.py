@@ -1,8 +1,8 @@
-"""Links between processes that can be cut: every connection to a rayqueue server goes through here.
+"""A proxy for all connections to the servers, which can cut the links between chosen processes. It requires Linux.
 
-The servers listen on one loopback address and tell everybody another one (`advertised.host`). There, on the same
-ports, this forwards. Who opened a connection is found by its socket's inode, in /proc. A cut link is silent, both ways,
-and nothing is refused or reset: what was sent meanwhile comes late, as after TCP has sent it again. Linux only.
+The servers listen on one loopback address and advertise another one, where the proxy listens on the same ports. The
+proxy finds the process that opened a connection in /proc. A cut link is silent in both directions, and no connection is
+refused or reset. Data that was sent during the cut arrives afterwards, as it would after a TCP retransmission.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ Cut = Callable[[int, int], bool]
 
 @dataclass(eq=False)
 class _Pipe:
-    """One connection: two sockets, and what was read from each and not yet written to the other.
+    """One connection through the proxy.
 
-    pid: of who opened it, 0: not known.
-    cuts: that concern it; with any, nothing is read from it, and nothing written to it.
-    ended: sockets that nothing more comes from.
+    Attributes:
+        cuts: The cuts that apply to the connection. While there are any, no data is forwarded.
+        waiting: The data that each socket has not accepted yet.
+        ended: The sockets that have reached the end of their input.
+        pid: The process that opened the connection, or 0 if it is unknown.
+        held: Whether the connection was opened during a cut, and must wait until its process is known.
     """
 
     port: int
@@ -46,6 +49,7 @@ class _Pipe:
     waiting: dict[socket.socket, bytes] = field(default_factory=dict)
     ended: set[socket.socket] = field(default_factory=set)
     pid: int = 0
+    held: bool = False
 
     def other(self, one: socket.socket) -> socket.socket:
         return self.server if one is self.client else self.client
@@ -70,6 +74,9 @@ class Links:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="links", daemon=True)
         self._thread.start()
+        self._has_held_pipes = threading.Event()
+        self._classifier = threading.Thread(target=self._classify_held_pipes, name="links-classifier", daemon=True)
+        self._classifier.start()
 
     @property
     def settings(self) -> dict[str, object]:
@@ -82,7 +89,9 @@ class Links:
             return
         self._closed.set()
         self._wake.send(b"x")
+        self._has_held_pipes.set()
         self._thread.join(5)
+        self._classifier.join(5)
         for pipe in list(self._pipes):
             self._end(pipe)
         for one in [*self._listeners, self._wake, self._woken]:
@@ -91,20 +100,41 @@ class Links:
 
     @contextlib.contextmanager
     def cut(self, cut: Cut, pids: Iterable[int]) -> Iterator[Callable[[], int]]:
-        """Connections for which `cut` says so are silent for the length of the block, also those that are opened.
+        """Silences the connections that `cut` selects, including new ones, until the end of the block.
 
-        pids: the processes that may have opened them. Gives a function that counts the connections cut at that moment.
+        `pids` are the processes that may open them. Yields a function that counts the connections that are cut.
         """
         with self._lock:
             self._cuts[cut] = list(pids)
-            self._apply(self._pipes)
+        self._classify()
         try:
             yield lambda: sum(cut in pipe.cuts for pipe in list(self._pipes))
         finally:
             with self._lock:
                 del self._cuts[cut]
-                self._apply(self._pipes)
-            self._wake.send(b"x")
+            self._classify()
+
+    def _classify(self) -> None:
+        """Determines which cuts apply to each connection.
+
+        Reading /proc is slow, so forwarding continues meanwhile. Otherwise the delay would cause timeouts on healthy
+        links, and the resulting new connections would cause further delays.
+        """
+        with self._lock:
+            pipes, pids = list(self._pipes), {pid for pids in self._cuts.values() for pid in pids}
+        opened = _opened_by(pids) if pids else {}
+        with self._lock:
+            for pipe in self._pipes.intersection(pipes):
+                pipe.pid = opened.get(_peer(pipe.client), pipe.pid)  # A process that has exited has no sockets.
+                pipe.cuts = {cut for cut in self._cuts if cut(pipe.pid, pipe.port)}
+                pipe.held = False
+                self._watch(pipe)
+
+    def _classify_held_pipes(self) -> None:
+        while not self._closed.is_set():
+            self._has_held_pipes.wait()
+            self._has_held_pipes.clear()
+            self._classify()
 
     # --- the thread --------------------------------------------------------------------------------------------------
 
@@ -146,13 +176,14 @@ class Links:
             client.close()
             server.close()
             return
-        pipe = _Pipe(port, client, server)
+        pipe = _Pipe(port, client, server, held=bool(self._cuts))
         self._pipes.add(pipe)
         for one in (client, server):
             one.setblocking(False)
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._selector.register(one, selectors.EVENT_READ, pipe)
-        self._apply([pipe])
+        self._watch(pipe)
+        if pipe.held:
+            self._has_held_pipes.set()
 
     def _move(self, pipe: _Pipe, one: socket.socket, events: int) -> None:
         """Reads from a socket what the other can take; writes what waited for room."""
@@ -186,11 +217,11 @@ class Links:
             pipe.waiting[to] = data[sent:]
 
     def _watch(self, pipe: _Pipe) -> None:
-        """What is waited for of both sockets: nothing of one that is cut, no data for one that takes none."""
+        """Updates the selector. A cut connection is ignored, and a socket is not read while its peer is full."""
         for one in (pipe.client, pipe.server):
             readable = one not in pipe.ended and pipe.other(one) not in pipe.waiting
             wanted = selectors.EVENT_READ * readable | selectors.EVENT_WRITE * (one in pipe.waiting)
-            wanted = 0 if pipe.cuts else wanted
+            wanted = 0 if pipe.cuts or pipe.held else wanted
             registered = self._selector.get_map().get(one)
             if registered is None and wanted:
                 self._selector.register(one, wanted, pipe)
@@ -199,15 +230,6 @@ class Links:
             elif registered is not None and registered.events != wanted:
                 self._selector.modify(one, wanted, pipe)
 
-    def _apply(self, pipes: Iterable[_Pipe]) -> None:
-        """Which cuts concern these connections, by who opened them."""
-        opened = self._opened_by() if self._cuts else {}
-        for pipe in pipes:
-            pid = opened.get(_peer(pipe.client), pipe.pid)
-            pipe.pid = pid  # a process that has ended has no sockets any more
-            pipe.cuts = {cut for cut in self._cuts if cut(pid, pipe.port)}
-            self._watch(pipe)
-
     def _end(self, pipe: _Pipe) -> None:
         self._pipes.discard(pipe)
         for one in (pipe.client, pipe.server):
@@ -215,10 +237,11 @@ class Links:
                 self._selector.unregister(one)
             one.close()
 
-    def _opened_by(self) -> dict[tuple[str, int], int]:
-        """Local address of a socket -> the process, of those that count, that has it."""
-        inodes = _inodes({pid for pids in self._cuts.values() for pid in pids})
-        return {address: inodes[inode] for address, inode in _sockets() if inode in inodes}
+
+def _opened_by(pids: Iterable[int]) -> dict[tuple[str, int], int]:
+    """Maps the local address of each socket of the given processes to its process."""
+    inodes = _inodes(pids)
+    return {address: inodes[inode] for address, inode in _sockets() if inode in inodes}
 
 
 def _others(base: int) -> Iterator[int]:

@@ -17,6 +17,7 @@ from tests.chaos.checker import check
 from tests.chaos.clients import Workload, closing
 from tests.chaos.history import load
 from tests.chaos.links import Links
+from tests.chaos.member import SESSION_MS
 from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.waiting import NotYet, pause, until
@@ -27,8 +28,7 @@ TOPIC = "chaos"
 TOPIC_CONFIG = {"segment.bytes": 64 * 1024, "max.message.bytes": 4096}
 # So small that what is known of the group is compacted all the time.
 GROUPS_TOPIC_CONFIG = {"segment.bytes": 4096, "min.cleanable.dirty.ratio": 0.01}
-GROUP_WAIT_S = 30.0
-WARM_UP_S = 3.0
+GROUP_WAIT_S = 120.0
 CALM_S = 3.0
 ADMIN_TIMEOUT_MS = 2_000
 CONVERGE_S = 90.0
@@ -80,6 +80,7 @@ def run(settings: Settings, directory: Path, say: Callable[[str], None], started
     with contextlib.ExitStack() as stack:
         links = stack.enter_context(contextlib.closing(Links())) if settings.links else None
         config = {**({} if links is None else links.settings), "num.standby.replica.actors": settings.standbys}
+        config["group.consumer.session.timeout.ms"] = SESSION_MS
         cluster = stack.enter_context(running_cluster(directory / "nodes", config, settings.disk_bytes, started))
         with rayqueue.AdminClient(bootstrap_servers=cluster.servers, request_timeout_ms=ADMIN_TIMEOUT_MS) as admin:
             admin.create_topic(
@@ -107,10 +108,10 @@ def run(settings: Settings, directory: Path, say: Callable[[str], None], started
 
 
 def _disturb(world: World, settings: Settings, report: Report, say: Callable[[str], None]) -> None:
-    """Faults, then heal, and everything must converge in a bounded time."""
+    """Injects the faults, checks that the cluster recovers, and lets the clients finish."""
     compact = lambda: world.admin.alter_topic_config(GROUPS_TOPIC, GROUPS_TOPIC_CONFIG) or True  # noqa: E731
     until(compact, GROUP_WAIT_S, "the topic of groups")
-    pause(WARM_UP_S)
+    until(lambda: _all_groups_have_committed(world), GROUP_WAIT_S, "a commit of every group")
     deck = nemesis.Deck(Random(settings.seed), settings.faults)
     report.draws = nemesis.run(world, deck, settings.seconds, settings.rounds, say)
     report.problems += [f"{draw.fault}: {draw.problem}" for draw in report.draws if draw.problem]
@@ -136,6 +137,11 @@ def _disturb(world: World, settings: Settings, report: Report, say: Callable[[st
         report.status = str(world.cluster.status())
     except RayQueueError as error:
         report.status = f"{type(error).__name__}: {error}"
+
+
+def _all_groups_have_committed(world: World) -> bool:
+    groups = [world.admin.describe_group(group) for group in world.workload.groups]
+    return all(any(offset.committed for offset in group.offsets) for group in groups)
 
 
 def _well(world: World) -> bool:
