@@ -6,20 +6,15 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
 
 import rayqueue
 from tests.compat import install
-from tests.compat.harness import Cluster
+from tests.compat.harness import Cluster, unique_name
 
-CONFIG = {
-    # Each replica actor is a Kafka node, so the clients see two nodes for each broker.
-    "num.replica.actors": 2,
-    # This is Kafka's default, and the outside suites rely on it.
-    "auto.create.topics.enable": True,
-}
 TOKEN = "compat-token"
 
 
@@ -32,46 +27,59 @@ def show_installations(pytestconfig: pytest.Config) -> None:
     install.report_progress = report_progress
 
 
-@pytest.fixture(scope="session")
-def clusters_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("clusters")
+@contextlib.contextmanager
+def running_cluster(directory: Path, protocol: str, brokers: int, config: dict[str, Any]) -> Iterator[Cluster]:
+    """Runs a cluster for a value of Kafka's `security.protocol`."""
+    install.report_progress(f"Starting a {protocol} cluster with {brokers} broker(s)")
+    name = unique_name(protocol.lower())
+    token = TOKEN if "SASL" in protocol else None
+    settings: dict[str, Any] = {"token": token}
+    ca_file = None
+    if "SSL" in protocol:
+        ca_file, certificate_file = directory / f"{name}-ca.pem", directory / f"{name}.pem"
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(ca_file)
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(certificate_file)
+        settings |= {"security.protocol": "SSL", "ssl.ca.location": str(ca_file)}
+        config = {**config, "ssl.certificate.location": str(certificate_file)}
+    try:
+        servers = rayqueue.start(name, brokers, directory / name, {**config, **settings}).bootstrap_servers
+        settings["bootstrap.servers"] = servers
+        with rayqueue.AdminClient(settings) as admin:
+            yield Cluster(name, servers, protocol, token, ca_file, admin, settings)
+    finally:
+        rayqueue.shutdown(name)
 
 
 @pytest.fixture(scope="session")
-def cluster_with(ray_address: str, clusters_dir: Path) -> Iterator[Callable[[str], Cluster]]:
-    """A function that returns the cluster for a value of Kafka's `security.protocol`."""
+def clusters_dir(ray_address: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Connects to Ray, and provides the directory for the data and the logs of all clusters."""
     import ray
 
-    @functools.cache
-    def start(protocol: str) -> Cluster:
-        name = protocol.lower().replace("_", "-")
-        token = TOKEN if "SASL" in protocol else None
-        ca_file = None
-        config, settings = {**CONFIG, "token": token}, {"token": token}
-        if "SSL" in protocol:
-            ca_file, certificate_file = clusters_dir / f"{name}-ca.pem", clusters_dir / f"{name}.pem"
-            authority = trustme.CA()
-            authority.cert_pem.write_to_path(ca_file)
-            authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(certificate_file)
-            settings |= {"security.protocol": "SSL", "ssl.ca.location": str(ca_file)}
-            config |= {**settings, "ssl.certificate.location": str(certificate_file)}
-        # Only a few short tests use SASL without TLS, or TLS without SASL.
-        brokers = 3 if protocol in ("PLAINTEXT", "SASL_SSL") else 1
-        install.report_progress(f"Starting a {protocol} cluster with {brokers} broker(s)")
-        stack.callback(rayqueue.shutdown, name)
-        servers = rayqueue.start(name, brokers, clusters_dir / name, config).bootstrap_servers
-        settings["bootstrap.servers"] = servers
-        return Cluster(name, servers, token, ca_file, stack.enter_context(rayqueue.AdminClient(settings)), settings)
+    ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
+    yield tmp_path_factory.mktemp("clusters")
+    ray.shutdown()
 
+
+@pytest.fixture(scope="session")
+def cluster(clusters_dir: Path) -> Iterator[Cluster]:
+    """A cluster with three brokers and six Kafka nodes. Like Kafka, it creates topics automatically."""
+    config = {"num.replica.actors": 2, "auto.create.topics.enable": True}
+    with running_cluster(clusters_dir, "PLAINTEXT", 3, config) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def extra_cluster(clusters_dir: Path) -> Iterator[Callable[..., Cluster]]:
+    """A function that returns a cluster with a given security protocol and number of brokers, each with one node."""
+    config = {"num.replica.actors": 1, "num.standby.replica.actors": 0}
     with contextlib.ExitStack() as stack:
-        ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
-        stack.callback(ray.shutdown)
+
+        @functools.cache
+        def start(protocol: str, brokers: int) -> Cluster:
+            return stack.enter_context(running_cluster(clusters_dir, protocol, brokers, config))
+
         yield start
-
-
-@pytest.fixture
-def cluster(cluster_with: Callable[[str], Cluster]) -> Cluster:
-    return cluster_with("PLAINTEXT")
 
 
 @pytest.fixture(autouse=True)

@@ -47,14 +47,15 @@ class Cluster:
 
     name: str
     bootstrap_servers: str
+    security_protocol: str
     token: str | None
     ca_file: Path | None
     admin: rayqueue.AdminClient
     client_settings: dict[str, Any]
 
-    def create_topic(self, partitions: int = 3) -> str:
+    def create_topic(self, partitions: int = 3, config: Mapping[str, object] | None = None) -> str:
         topic = unique_name("topic")
-        self.admin.create_topic(topic, partitions)
+        self.admin.create_topic(topic, partitions, config=config)
         return topic
 
     def producer(self) -> rayqueue.Producer:

@@ -22,7 +22,7 @@ GET_OFFSETS = "org.apache.kafka.tools.GetOffsetShell"
 DELETE_RECORDS = "org.apache.kafka.tools.DeleteRecordsCommand"
 CONSOLE_CONSUMER = "org.apache.kafka.tools.consumer.ConsoleConsumer"
 
-FIRST_TIMESTAMP = 4_000_000_000_000
+FIRST_TIMESTAMP = 1_700_000_000_000
 
 
 def command(cluster: Cluster, main_class: str, *arguments: object) -> list[object]:
@@ -42,11 +42,12 @@ def table(output: str) -> list[dict[str, str]]:
 @pytest.fixture
 def topic(cluster: Cluster) -> str:
     """A topic with 10 records in partition 0 and 20 in partition 1. The timestamps increase by 1 with each offset."""
-    topic = cluster.create_topic(2)
+    topic = cluster.create_topic(2, {"retention.ms": -1})
     with cluster.producer() as producer:
         for partition, count in enumerate([10, 20]):
             for offset in range(count):
                 producer.produce(topic, b"value", partition=partition, timestamp=FIRST_TIMESTAMP + offset)
+    assert cluster.end_offsets(topic) == {0: 10, 1: 20}
     return topic
 
 

@@ -152,8 +152,8 @@ def test_group_commits_and_resumes(client: str, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_sasl_and_tls(client: str, cluster_with: Callable[[str], Cluster]) -> None:
-    cluster = cluster_with("SASL_SSL")
+def test_sasl_and_tls(client: str, extra_cluster: Callable[..., Cluster]) -> None:
+    cluster = extra_cluster("SASL_SSL", brokers=3)
     topic, group = cluster.create_topic(), unique_name("group")
     CLIENTS[client].produce(cluster, topic, "gzip")
     output = CLIENTS[client].consume(cluster, topic, group, len(RECORDS))
@@ -161,8 +161,8 @@ def test_sasl_and_tls(client: str, cluster_with: Callable[[str], Cluster]) -> No
     assert cluster.committed_offsets(group) == cluster.end_offsets(topic)
 
 
-def test_java_client_reports_a_wrong_token(cluster_with: Callable[[str], Cluster]) -> None:
-    cluster = cluster_with("SASL_SSL")
+def test_java_client_reports_a_wrong_token(extra_cluster: Callable[..., Cluster]) -> None:
+    cluster = extra_cluster("SASL_SSL", brokers=3)
     topic = cluster.create_topic()
     command = JavaConsole()._command("ConsoleProducer", dataclasses.replace(cluster, token="wrong"), topic)
     assert "SaslAuthenticationException" in run(command, input="value\n", check=False).stderr

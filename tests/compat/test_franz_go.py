@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 
 import pytest
 
 from tests.compat import install
-from tests.compat.harness import SHARE_GROUPS, TRANSACTIONS, Cluster, listed_tests, run
+from tests.compat.harness import SHARE_GROUPS, TRANSACTIONS, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -17,7 +18,6 @@ ALLOWED = [
     "TestAddRemovePartitions",
     "TestClient_Produce",
     "TestClient_ProduceLargeMessages",
-    "TestConsumeMaxDecompressBatchBytes",
     "TestConsumeRegex",
     "TestConsumeTopicRetrieval",
     "TestConsumeTopicRetrieval_Many",
@@ -36,15 +36,20 @@ ALLOWED = [
     "TestIssue831",
     "TestIssue865",
     "TestIssueFetchLargerThanBrokerMaxReadBytes",
-    "TestIssueProduceBrokerTooOldFailsRecords",
     "TestIssueProduceSyncManualPartitionNegativeDoesNotPanic",
     "TestPauseIssue489",
     "TestPauseIssueOct2023",
     "TestPing",
-    "TestPooling",
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
+    "TestConsumeMaxDecompressBatchBytes": difference(
+        "max.message.bytes applies after decompression, and consumers receive uncompressed batches."
+    ),
+    "TestIssueProduceBrokerTooOldFailsRecords": difference(
+        "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
+    ),
+    "TestPooling": difference("Consumers receive uncompressed batches."),
     "TestConsumeRegexShareSkipsInternal": SHARE_GROUPS,
     "TestShareGroup": SHARE_GROUPS,
     "TestShareGroupAckOnClose": SHARE_GROUPS,
@@ -52,6 +57,8 @@ EXCLUDED = {
     "TestShareGroupOffsetsAdmin": SHARE_GROUPS,
     "TestTxnEtl": TRANSACTIONS,
 }
+# This test stops polling when it has seen any two of three topics, so it needs all of them in one response.
+SINGLE_NODE = ["Test848RegexBrokerResolves"]
 
 
 def broker_tests() -> list[str]:
@@ -70,9 +77,14 @@ def test_every_test_is_listed() -> None:
 
 
 @pytest.mark.parametrize("name", listed_tests(ALLOWED, EXCLUDED))
-def test_suite(name: str, cluster: Cluster) -> None:
-    settings = {"KGO_SEEDS": cluster.bootstrap_servers, "KGO_TEST_RF": "3", "KGO_TEST_RECORDS": "2000"}
-    command = [install.franz_go() / "kgo.test", "-test.v", f"-test.run=^{name}$"]
+def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster]) -> None:
+    brokers = 3
+    if name in SINGLE_NODE:
+        brokers, cluster = 1, extra_cluster("PLAINTEXT", brokers=1)
+    settings = {"KGO_SEEDS": cluster.bootstrap_servers, "KGO_TEST_RF": str(brokers), "KGO_TEST_RECORDS": "2000"}
+    # TestGroupSimple skips KIP-848 unless an earlier test has requested the API versions.
+    tests = f"TestClient_ProduceLargeMessages|{name}" if name == "TestGroupSimple" else name
+    command = [install.franz_go() / "kgo.test", "-test.v", f"-test.run=^({tests})$"]
     output = run(command, env={**os.environ, **settings}).stdout
     assert f"--- PASS: {name} " in output
     assert re.findall(r"--- SKIP: (\S+)", output) == []

@@ -16,8 +16,8 @@ from tests.compat.harness import ACLS, PROGRAMS_DIR, TRANSACTIONS, Cluster, diff
 
 pytestmark = pytest.mark.compat
 
-# The suite selects its tests and its expectations by this version.
-KAFKA_VERSION = "4.3"
+# The suite selects its tests and its expectations by this version, which kafka-python infers from the API versions.
+KAFKA_VERSION = "4.1"
 
 # `admin::test_x` stands for `test/integration/test_admin_integration.py::test_x`.
 ALLOWED = [
@@ -34,8 +34,6 @@ ALLOWED = [
     "admin::test_create_partitions",
     "admin::test_elect_leaders",
     "admin::test_describe_log_dirs",
-    "admin::test_alter_replica_log_dirs",
-    "admin::test_describe_metadata_quorum",
     "admin::test_alter_partition_reassignments",
     "admin::test_list_partition_reassignments",
     "admin::test_describe_topic_partitions",
@@ -47,14 +45,12 @@ ALLOWED = [
     "consumer::test_paused",
     "consumer::test_kafka_version_infer",
     "consumer::test_kafka_consumer",
-    "consumer::test_kafka_consumer_unsupported_encoding",
     "consumer::test_kafka_consumer__blocking",
     "consumer::test_kafka_consumer__offset_commit_resume",
     "consumer::test_kafka_consumer_max_bytes_simple",
     "consumer::test_kafka_consumer_max_bytes_one_msg",
     "consumer::test_kafka_consumer_offsets_for_time",
     "consumer::test_kafka_consumer_offsets_search_many_partitions",
-    "consumer::test_kafka_consumer_offsets_for_time_old",
     "consumer::test_kafka_consumer_offsets_for_times_errors",
     "consumer::test_kafka_consumer_position_after_seek_to_end",
     "consumer::test_group",
@@ -82,6 +78,10 @@ ALLOWED = [
 ]
 EXCLUDED = {
     "admin::test_create_describe_delete_acls": ACLS,
+    "admin::test_alter_replica_log_dirs": difference("AlterReplicaLogDirs is not supported."),
+    "admin::test_describe_metadata_quorum": difference("DescribeQuorum is not supported."),
+    "consumer::test_kafka_consumer_offsets_for_time_old": difference("The protocol of Kafka 0.10 is not supported."),
+    "consumer::test_kafka_consumer_unsupported_encoding": difference("Consumers receive uncompressed batches."),
     "producer::test_transactional_producer_messages": TRANSACTIONS,
     "producer::test_transactional_producer_offsets": TRANSACTIONS,
     **{
@@ -90,6 +90,8 @@ EXCLUDED = {
         for mechanism in ("SCRAM-SHA-256", "SCRAM-SHA-512")
     },
 }
+# These tests assume one node. They put a replica on every node, or expect the records of all partitions in one poll.
+SINGLE_NODE = ["admin::test_alter_partition_reassignments", "admin::test_delete_records"]
 
 
 def run_pytest(*arguments: str, cluster: object = None) -> str:
@@ -99,7 +101,7 @@ def run_pytest(*arguments: str, cluster: object = None) -> str:
         "KAFKA_VERSION": KAFKA_VERSION,
         "COMPAT_CLUSTER": json.dumps(cluster),
     }
-    options = ["-p", "kafka_python_plugin", "--quiet", "-rs", "--log-level=INFO", "--tb=short"]
+    options = ["-p", "kafka_python_plugin", "--quiet", "-rs", "--log-level=INFO", "--tb=short", "--disable-warnings"]
     command = [install.python(), "-m", "pytest", *options, *arguments]
     return run(command, cwd=install.kafka_python(), env=environment).stdout
 
@@ -111,11 +113,18 @@ def test_every_test_is_listed() -> None:
 
 
 @pytest.mark.parametrize("name", listed_tests(ALLOWED, EXCLUDED))
-def test_suite(name: str, cluster_with: Callable[[str], Cluster], tmp_path: Path) -> None:
+def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     file, test = name.split("::", 1)
-    cluster = cluster_with({"sasl": "SASL_PLAINTEXT", "ssl": "SSL"}.get(file, "PLAINTEXT"))
+    protocol = {"sasl": "SASL_PLAINTEXT", "ssl": "SSL"}.get(file, "PLAINTEXT")
+    if protocol != "PLAINTEXT" or name in SINGLE_NODE:
+        cluster = extra_cluster(protocol, brokers=1)
     if cluster.ca_file:
         shutil.copy(cluster.ca_file, tmp_path / "ca-cert")
-    description = {"address": cluster.bootstrap_servers.split(",")[0], "token": cluster.token, "ssl_dir": str(tmp_path)}
+    description = {
+        "address": cluster.bootstrap_servers.split(",")[0],
+        "protocol": cluster.security_protocol,
+        "token": cluster.token,
+        "ssl_dir": str(tmp_path),
+    }
     output = run_pytest(f"test/integration/test_{file}_integration.py::{test}", cluster=description)
     assert re.search(r"^1 passed\b", output, re.MULTILINE), "The suite skipped the test."

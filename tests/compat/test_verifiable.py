@@ -96,6 +96,7 @@ def test_group_reads_every_acknowledged_record(protocol: str, fault: str, cluste
         wait_for_balance([first])
         second = stack.enter_context(running(consume))
         wait_for_balance([first, second])
+        assert cluster.admin.describe_group(group).type == ("consumer" if protocol == "kip-848" else "classic")
         wait_for_more_acks(producer)
         if fault == "kill":
             kill_leader(cluster, topic)

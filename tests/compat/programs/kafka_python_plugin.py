@@ -21,6 +21,8 @@ from test.integration.fixtures import KafkaFixture, client_params  # noqa: E402
 
 
 class RunningCluster(KafkaFixture):
+    kafka_root = "."  # The base class requires that this directory exists.
+
     def start(self):
         """Does nothing, because the cluster is already running."""
 
@@ -29,10 +31,12 @@ class RunningCluster(KafkaFixture):
             return admin.list_topics()
 
 
-def connect(broker_id, transport="PLAINTEXT", sasl_mechanism=None, tmp_dir=None, partitions=4):
+def connect(broker_id, partitions=4, **_):
+    """Replaces the function that starts a broker. The cluster determines the security settings."""
     cluster = json.loads(os.environ["COMPAT_CLUSTER"])
     host, port = cluster["address"].split(":")
-    options = {"transport": transport, "sasl_mechanism": sasl_mechanism, "partitions": partitions}
+    mechanism = "PLAIN" if cluster["token"] else None
+    options = {"transport": cluster["protocol"], "sasl_mechanism": mechanism, "partitions": partitions}
     broker = RunningCluster(host, int(port), broker_id, external=True, **options)
     broker.broker_password = cluster["token"]
     broker.ssl_dir = cluster["ssl_dir"]
