@@ -16,7 +16,7 @@ import pyarrow as pa
 from rayqueue.actors.kafka.partitions import LocalPartitions, json_codec, topic_key
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.coordination.metadata import Topic
-from rayqueue.errors import RayQueueError, from_code
+from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.server import MemoryBudget, ServerConnection
 from rayqueue.protocol import ipc, small_batches
@@ -33,6 +33,9 @@ from rayqueue.replication.partition import NO_EPOCH, Partition
 
 # Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
+# The time and the memory for converting one request are limited, in units of uncompressed bytes.
+MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
+WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
 MAX_UNACKNOWLEDGED_PARTITIONS = 10_000
 
 # The topic as the request names it, the partition, the producer id and the producer epoch.
@@ -130,7 +133,7 @@ class ProduceSession:
     async def _convert_on_pool(self, request: KafkaRequest, appends: list[_Append]) -> Message | None:
         context = self._context
         try:
-            converted = await context.loop.run_in_executor(context.validation_pool, self._convert_all, appends)
+            converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
             appending = self._append(request, converted)
         finally:
             self._memory.release(request.size)
@@ -138,20 +141,28 @@ class ProduceSession:
         return await appending
 
     def _convert_all(self, appends: list[_Append]) -> list[_Converted]:
-        """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it."""
+        """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it.
+
+        Each batch has limits of its own. Once a request has used up its work, the client must send the rest again.
+        """
         now_ms = int(self._context.wall_clock() * 1000)
-        limit = min(MAX_DECOMPRESSED_REQUEST_BYTES, self._context.config.socket_request_max_bytes)
-        converted = []
+        batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
+        converted, work = [], 0
         for append in appends:
-            allowed, limit = limit, 0  # A batch that fails to decompress may have used the whole limit.
+            if work >= MAX_WORK_BYTES:
+                _set_error(append.response, RequestTimeout("The request was too large for this batch. Send it again."))
+                continue
+            cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
             try:
-                data = records.decompress(append.source, allowed)
-                limit = allowed if append.source.codec == "none" else allowed - len(data)
-                converted.append(
-                    (append, *_convert(append, records.read_records(append.source, data, now_ms), len(data)))
-                )
+                data = records.decompress(append.source, batch_limit)
+                parsed = records.read_records(append.source, data, now_ms)
+                cost = len(data) + WORK_BYTES_PER_ITEM * parsed.item_count
+                batch, message = _convert(append, parsed, len(data))
+                cost = max(cost, len(message), ipc.declared_decompressed_size(message))
+                converted.append((append, batch, message))
             except RayQueueError as error:
                 _set_error(append.response, error)
+            work += cost
         return converted
 
     # Appending

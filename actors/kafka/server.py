@@ -19,11 +19,10 @@ import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
 
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE, SMALL_FRAME_BYTES
 from rayqueue.net.server import Principal, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
@@ -34,6 +33,8 @@ log = logging.getLogger(__name__)
 SASL_MECHANISM = "PLAIN"
 # The maximum time for which a request waits while this process is starting.
 START_WAIT_S = 5.0
+# The limit for all requests except Produce. The assignments in a SyncGroup request are the largest legitimate ones.
+MAX_REQUEST_BYTES = 8 << 20
 
 _RESPONSE_HEADER = struct.Struct(">ii")
 _BEFORE_AUTHENTICATION = (apis.API_VERSIONS, apis.SASL_HANDSHAKE, apis.SASL_AUTHENTICATE)
@@ -92,6 +93,7 @@ class _Exchange:
     correlation_id: int
     schema: Schema
     frame: bytes | bytearray | None = None
+    charged_bytes: int = 0
 
 
 class KafkaSession:
@@ -132,6 +134,8 @@ class KafkaSession:
         if self._connection.principal is Principal.NONE and api not in _BEFORE_AUTHENTICATION:
             log.info("Rejected the Kafka client %r, which did not authenticate with SASL/PLAIN", self._connection)
             raise AuthenticationError("The cluster requires SASL/PLAIN with its token as the password.")
+        if len(frame) > MAX_REQUEST_BYTES and api is not apis.PRODUCE:
+            raise ProtocolError(f"A {api.name} request has {len(frame)} bytes. The limit is {MAX_REQUEST_BYTES}.")
         if not api.min_version <= version <= api.max_version:
             version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
         if copy:
@@ -175,25 +179,34 @@ class KafkaSession:
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
         if not inspect.isawaitable(response):
             self._respond(exchange, response)
-            return
-        if pipelined:
+        elif pipelined:
             connection.request_started()
+            self._finish_later(exchange, response, connection.request_finished)
         else:
             connection.pause_reading()
-        self._actor.server.track(response).add_done_callback(partial(self._handler_done, exchange, pipelined))
+            self._finish_later(exchange, response, connection.resume_reading)
+            if len(frame) > SMALL_FRAME_BYTES:  # The handler keeps the request while it waits.
+                self._actor.server.memory.charge(len(frame))
+                exchange.charged_bytes = len(frame)
+        # A connection gets one request per loop iteration, so that a flood of requests cannot delay the heartbeats.
+        connection.pause_reading()
+        self._actor.loop.call_soon(connection.resume_reading)
 
     # Responding
 
-    def _handler_done(self, exchange: _Exchange, pipelined: bool, task: asyncio.Future[Message | None]) -> None:
-        try:
-            if not task.cancelled():
-                self._respond(exchange, task.result())
-        except Exception as error:
-            self._fail(exchange.api, error)
-        if pipelined:
-            self._connection.request_finished()
-        else:
-            self._connection.resume_reading()
+    def _finish_later(
+        self, exchange: _Exchange, response: Awaitable[Message | None], on_done: Callable[[], None]
+    ) -> None:
+        def finish(task: asyncio.Future[Message | None]) -> None:
+            try:
+                if not task.cancelled():
+                    self._respond(exchange, task.result())
+            except Exception as error:
+                self._fail(exchange.api, error)
+            self._actor.server.memory.release(exchange.charged_bytes)
+            on_done()
+
+        self._actor.server.track(response).add_done_callback(finish)
 
     def _respond(self, exchange: _Exchange, response: Message | None) -> None:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""

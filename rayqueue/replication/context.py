@@ -23,6 +23,7 @@ TICK_INTERVAL_S = 0.05
 WRITE_THREADS = 3
 READ_THREADS = 2
 VALIDATION_THREADS = 2
+CONVERSION_THREADS = 2
 CLEANER_NICENESS = 10
 
 
@@ -109,6 +110,8 @@ class ReplicaContext:
         self.read_pool = ThreadPoolExecutor(READ_THREADS, "log-reader")
         # Validation has its own threads too, so that it never waits for a disk and never delays a read.
         self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
+        # Converting the batches of Kafka producers is much slower, and must not delay the validation of native ones.
+        self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
         self._deferred_work_scheduled = False
@@ -165,7 +168,7 @@ class ReplicaContext:
             task.cancel()
         if self._tick_timer is not None:
             self._tick_timer.cancel()
-        for pool in (self.write_pool, self.read_pool, self.validation_pool, self.cleaner_pool):
+        for pool in (self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
 

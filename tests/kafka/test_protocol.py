@@ -15,8 +15,10 @@ import pytest
 from kio.index import load_request_schema
 
 from rayqueue import errors
+from rayqueue.actors.kafka import produce
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, UnknownTopicId
+from rayqueue.protocol.kafka.json_records import MAX_VALUE_BYTES
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import (
@@ -165,6 +167,24 @@ def test_rejected_batch_gets_an_error_code_and_no_offset(env):
     ]:
         assert (result["error_code"], result["base_offset"]) == (error.code, -1)
     assert connection.produce(topic, valid)["base_offset"] == 0
+
+
+def test_batches_beyond_the_work_limit_of_a_request_fail_with_a_retriable_error(env, monkeypatch):
+    monkeypatch.setattr(produce, "MAX_WORK_BYTES", 10_000)
+    topic = env.topic()
+    body = produce_request(topic, build_batch([bytes(6_000)]))
+    body["topic_data"][0]["partition_data"] *= 3
+    results = env.connect_to_leader(topic).call(apis.PRODUCE, body, PRODUCE_VERSION)["responses"][0][
+        "partition_responses"
+    ]
+    expected = [(0, 0), (0, 1), (errors.RequestTimeout.code, -1)]
+    assert [(result["error_code"], result["base_offset"]) for result in results] == expected
+
+
+def test_json_value_above_the_limit_is_rejected_without_parsing(env):
+    topic = env.topic(schema=pa.schema([("a", pa.int64())]))
+    result = env.connect_to_leader(topic).produce(topic, build_batch([b"[" * (MAX_VALUE_BYTES + 1)]))
+    assert result["error_code"] == errors.RecordTooLarge.code
 
 
 def test_client_cannot_write_to_the_offsets_topic(env):

@@ -20,6 +20,8 @@ from rayqueue.protocol.schemas import binary_array, data_fields, declared_type
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20
+# The limit for the JSON of one record. The parser holds the GIL for a whole value, and so stops the event loop.
+MAX_VALUE_BYTES = 4 << 20
 # The limit for the field names in the JSON of one call. Each item of a list of structs repeats them.
 MAX_NAMES_BYTES = 256 << 20
 # The text of a value is typically this many times larger than its Arrow form.
@@ -70,8 +72,12 @@ class JsonCodec:
 
         Raises:
             InvalidJsonRecord: A record does not match the schema.
-            RecordTooLarge: The null and missing fields exceed `MAX_NULL_BYTES`.
+            RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
         """
+        if (longest := max(map(len, filter(None, values)), default=0)) > MAX_VALUE_BYTES:
+            raise RecordTooLarge(
+                f"A record has {longest} bytes of JSON, but the limit is {MAX_VALUE_BYTES}. Use rayqueue's producer."
+            )
 
         def add_key(index: int, row: Any) -> Any:
             key = keys[index]

@@ -52,6 +52,7 @@ _BEFORE_LENGTH = 12  # The length of a batch counts the bytes after this positio
 _MAX_OFFSET_DELTA = 2**31 - 1
 _XERIAL_MAGIC = b"\x82SNAPPY\0"
 _XERIAL_HEADER_SIZE = 16
+_MIN_XERIAL_BLOCK_SIZE = 1024  # A smaller block counts as this large, so that the limit also bounds their number.
 _DECOMPRESSION_STEP = 1 << 18
 
 HeaderPairs = list[tuple[str, bytes | None]]
@@ -83,6 +84,11 @@ class KafkaRecords(NamedTuple):
     values: list[bytes | None]
     headers: list[HeaderPairs | None] | None
     timestamps: list[int]
+
+    @property
+    def item_count(self) -> int:
+        """The number of records and headers."""
+        return len(self.keys) + sum(map(len, filter(None, self.headers or ())))
 
 
 def read_batch(data: memoryview) -> KafkaBatch:
@@ -140,7 +146,7 @@ def decompress(batch: KafkaBatch, limit: int) -> bytes:
     except (pa.ArrowException, OSError, struct.error, IndexError) as error:
         raise CorruptRecord(f"Failed to decompress the record batch with {batch.codec}: {error}") from error
     if data is None:
-        raise RecordTooLarge(f"The request exceeds its limit after decompression. Lower batch.size to {limit} bytes.")
+        raise RecordTooLarge(f"The record batch exceeds {limit} bytes after decompression. Lower batch.size.")
     return data
 
 
@@ -167,7 +173,8 @@ def _decompress_snappy(payload: memoryview, limit: int) -> bytes | None:
         block = payload[position : position + length]
         position += length
         size, _ = _read_unsigned(block, 0)  # A block starts with its uncompressed size.
-        if len(output) + size > limit:
+        limit -= max(size, _MIN_XERIAL_BLOCK_SIZE)
+        if limit < 0:
             return None
         output += codec.decompress(block, size, asbytes=True)
     return bytes(output)
