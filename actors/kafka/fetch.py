@@ -15,7 +15,7 @@ import pyarrow as pa
 from rayqueue.actors.kafka.partitions import LocalPartitions, json_codec, topic_key
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.coordination.metadata import Topic
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, StorageError
 from rayqueue.protocol.batches import unpack_entries
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
@@ -146,19 +146,22 @@ class FetchApi:
         self._partitions = partitions
         self._context = partitions.manager.context
         self._remainders = RemainderCache(self._context.loop)
-        # Conversions wait here and not in the pool's queue, where they would delay followers and native consumers.
-        self._converting = asyncio.Semaphore(READ_THREADS)
+        # Conversions leave a thread of the read pool for followers and native consumers.
+        self._converting = asyncio.Semaphore(READ_THREADS - 1)
         server.register(apis.FETCH, self._fetch)
 
     async def _fetch(self, request: KafkaRequest) -> Message:
         body = request.body
         if body.get("session_id", 0) != 0:
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
-        fetches: list[_PartitionFetch] = []
+        distinct: dict[tuple[str | bytes, int], _PartitionFetch] = {}
         for topic in body["topics"]:
-            new = [_start_fetch(topic_key(topic), entry) for entry in topic["partitions"]]
-            topic["partitions"] = [fetch.response for fetch in new]
-            fetches += new
+            key, entries, topic["partitions"] = topic_key(topic), topic["partitions"], []
+            for entry in entries:
+                if (key, entry["partition"]) not in distinct:
+                    fetch = distinct[key, entry["partition"]] = _start_fetch(key, entry)
+                    topic["partitions"].append(fetch.response)
+        fetches = list(distinct.values())
         max_bytes = min(body["max_bytes"], self._context.config.fetch_max_bytes)
         await self._read_until(fetches, body["min_bytes"], max_bytes, min(body["max_wait"] / 1000, MAX_WAIT_S))
         for fetch in fetches:
@@ -176,7 +179,9 @@ class FetchApi:
                     try:
                         await self._read(fetch, delayed, size)
                     except RayQueueError as error:
-                        fetch.response["error_code"], fetch.batches, size.is_complete = error_code(error.code), [], True
+                        # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
+                        code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
+                        fetch.response["error_code"], fetch.batches, size.is_complete = code, [], True
                 if size.is_complete or size.is_full or size.used_bytes >= min_bytes or loop.time() >= deadline_s:
                     return
                 await delayed.wait(deadline_s)

@@ -18,9 +18,8 @@ from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.coordination.metadata import Topic
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.net.server import MemoryBudget, ServerConnection
 from rayqueue.protocol import ipc, small_batches
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, SEQUENCE_MODULUS
+from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER
 from rayqueue.protocol.batches import serialize_batch
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
@@ -36,27 +35,6 @@ STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", 
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
 WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
-MAX_UNACKNOWLEDGED_PARTITIONS = 10_000
-
-# The topic as the request names it, the partition, the producer id and the producer epoch.
-SequenceKey = tuple[str | bytes, int, int, int]
-
-
-class ProduceApi:
-    """Handles the produce requests of a replica actor."""
-
-    def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
-        self._partitions = partitions
-        self._memory = server.actor.server.memory
-        self._sessions: dict[ServerConnection, ProduceSession] = {}
-        server.register(apis.PRODUCE, self._produce, pipelined=True)
-
-    def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
-        connection = request.connection
-        if connection not in self._sessions:
-            self._sessions[connection] = ProduceSession(self._partitions, self._memory)
-            connection.on_close(partial(self._sessions.__delitem__, connection))
-        return self._sessions[connection].handle(request)
 
 
 @dataclass(slots=True)
@@ -66,8 +44,6 @@ class _Append:
     topic: Topic
     partition: Partition
     source: KafkaBatch
-    sequence_key: SequenceKey
-    needs_predecessor: bool
     response: Message
 
 
@@ -75,22 +51,16 @@ class _Append:
 _Converted = tuple[_Append, ProduceBatch, Buffer]
 
 
-class ProduceSession:
-    """The produce requests of one connection.
+class ProduceApi:
+    """Handles the produce requests of a replica actor."""
 
-    A partition accepts any sequence number from a producer that it does not know. If a producer's first batch fails,
-    for example because the leader is still starting, the batch behind it could overtake its retry. The session
-    therefore marks each batch that continues an unacknowledged one.
-    """
-
-    def __init__(self, partitions: LocalPartitions, memory: MemoryBudget) -> None:
+    def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
         self._partitions = partitions
         self._context = partitions.manager.context
-        self._memory = memory
-        # The sequence number after the last batch of each producer and partition, unless that batch was acknowledged.
-        self._unacknowledged: dict[SequenceKey, int] = {}
+        self._memory = server.actor.server.memory
+        server.register(apis.PRODUCE, self._produce, pipelined=True)
 
-    def handle(self, request: KafkaRequest) -> Awaitable[Message | None]:
+    def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
         """Starts appending the batches of a request, and returns its response."""
         appends: list[_Append] = []
         topics = request.body["topic_data"]
@@ -112,21 +82,11 @@ class ProduceSession:
             if request.body["acks"] not in (-1, 0, 1):
                 raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
             batch = records.read_batch(entry["records"] or memoryview(b""))
-            sequence_key = key, entry["index"], batch.producer_id, batch.producer_epoch
-            needs_predecessor = batch.producer_id != NO_PRODUCER and self._record_sent(sequence_key, batch)
             topic, partition = self._partitions.leader(key, entry["index"])
-            appends.append(_Append(topic, partition, batch, sequence_key, needs_predecessor, response))
+            appends.append(_Append(topic, partition, batch, response))
         except RayQueueError as error:
             _set_error(response, error)
         return response
-
-    def _record_sent(self, key: SequenceKey, batch: KafkaBatch) -> bool:
-        """Remembers an idempotent batch, and returns whether it continues an unacknowledged one."""
-        expected = self._unacknowledged.pop(key, None)
-        self._unacknowledged[key] = _next_sequence(batch)
-        if len(self._unacknowledged) > MAX_UNACKNOWLEDGED_PARTITIONS:
-            del self._unacknowledged[next(iter(self._unacknowledged))]
-        return expected == batch.base_sequence
 
     # Converting
 
@@ -182,8 +142,6 @@ class ProduceSession:
                 append.response["base_offset"] = result.base_offset
                 append.response["log_append_time"] = result.timestamp
                 append.response["log_start_offset"] = -1 if log is None else log.start_offset
-                if self._unacknowledged.get(append.sequence_key) == _next_sequence(append.source):
-                    del self._unacknowledged[append.sequence_key]
             _complete(request, future)
 
         size = request.size + sum(len(data) for _, _, data in converted)
@@ -197,10 +155,6 @@ class ProduceSession:
             on_written=partial(self._memory.release, size),
         )
         return future
-
-
-def _next_sequence(batch: KafkaBatch) -> int:
-    return (batch.base_sequence + batch.record_count) % SEQUENCE_MODULUS
 
 
 def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceBatch, Buffer]:
@@ -238,7 +192,7 @@ def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceB
         max_timestamp=max(parsed.timestamps),
         attributes=COMPRESSION_CODES[codec],
         crc=crc,
-        needs_predecessor=append.needs_predecessor,
+        is_pipelined=source.producer_id != NO_PRODUCER,
     )
     return batch, message
 

@@ -16,9 +16,11 @@ import asyncio
 import inspect
 import logging
 import struct
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
@@ -33,6 +35,8 @@ log = logging.getLogger(__name__)
 SASL_MECHANISM = "PLAIN"
 # The maximum time for which a request waits while this process is starting.
 START_WAIT_S = 5.0
+# No flood of requests, on any number of connections, may delay the heartbeats by much more than this.
+MAX_ITERATION_S = 0.05
 # The limit for all requests except Produce. The assignments in a SyncGroup request are the largest legitimate ones.
 MAX_REQUEST_BYTES = 8 << 20
 
@@ -65,28 +69,46 @@ class KafkaRequest:
 Handler = Callable[[KafkaRequest], Message | Awaitable[Message | None] | None]
 
 
+class _Route(NamedTuple):
+    """The handler of an API, and whether the connection's next request may start before it has finished."""
+
+    handler: Handler
+    pipelined: bool = False
+
+
 class KafkaServer:
     """Accepts Kafka clients on the listener of an actor.
 
     Attributes:
-        handlers: The handler for each API key, and whether the next request may start before it has finished.
+        handlers: The handler for each API key.
         schemas: The request and response schemas that have been loaded, by API key and version.
     """
 
     def __init__(self, actor: BrokerActor) -> None:
         self.actor = actor
-        self.handlers: dict[int, tuple[Handler, bool]] = {}
+        self.handlers: dict[int, _Route] = {}
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
+        self._iteration_started_s: float | None = None
         actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
+
+    def is_busy(self) -> bool:
+        """Returns whether this loop iteration has spent so long on Kafka requests that further ones must wait."""
+        if self._iteration_started_s is None:
+            self._iteration_started_s = time.monotonic()
+            self.actor.loop.call_soon(self._end_iteration)
+        return time.monotonic() - self._iteration_started_s > MAX_ITERATION_S
+
+    def _end_iteration(self) -> None:
+        self._iteration_started_s = None
 
     def register(self, api: KafkaApi, handler: Handler, *, pipelined: bool = False) -> None:
         """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines."""
         assert api.key not in self.handlers, f"{api.name} is already registered."
-        self.handlers[api.key] = handler, pipelined
+        self.handlers[api.key] = _Route(handler, pipelined)
 
 
 @dataclass(slots=True)
-class _Exchange:
+class _PendingResponse:
     """A request whose response has not been sent. `frame` is None until it is known, and empty if there is none."""
 
     api: KafkaApi
@@ -103,12 +125,12 @@ class KafkaSession:
         self._server = server
         self._actor = server.actor
         self._connection = connection
-        self._exchanges: deque[_Exchange] = deque()
+        self._pending: deque[_PendingResponse] = deque()
         self._sasl_version: int | None = None  # The version of a SaslHandshake whose credentials have not arrived.
-        self._own_handlers: dict[int, tuple[Handler, bool]] = {
-            apis.API_VERSIONS.key: (self._api_versions, False),
-            apis.SASL_HANDSHAKE.key: (self._sasl_handshake, False),
-            apis.SASL_AUTHENTICATE.key: (self._sasl_authenticate, False),
+        self._own_handlers = {
+            apis.API_VERSIONS.key: _Route(self._api_versions),
+            apis.SASL_HANDSHAKE.key: _Route(self._sasl_handshake),
+            apis.SASL_AUTHENTICATE.key: _Route(self._sasl_authenticate),
         }
         if not self._actor.server.requires_token:
             connection.authenticated(Principal.CLIENT)
@@ -140,20 +162,23 @@ class KafkaSession:
             version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
         if copy:
             frame = memoryview(frame.tobytes())
-        if (key, version) in self._server.schemas and self._actor.registered:
+        if (key, version) in self._server.schemas and self._actor.registered and not self._server.is_busy():
             self._dispatch(api, version, frame)
         else:
             self._connection.pause_reading()
             self._actor.spawn(self._dispatch_when_ready(api, version, frame))
 
     async def _dispatch_when_ready(self, api: KafkaApi, version: int, frame: memoryview) -> None:
-        """Loads the schemas on first use, so that a cluster without Kafka clients does not pay for them."""
+        """Waits for what a request needs. Schemas are loaded on first use, so other clusters do not pay for them."""
         actor = self._actor
         try:
-            self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
+            if (api.key, version) not in self._server.schemas:
+                self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
             # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")
+            while self._server.is_busy():
+                await asyncio.sleep(0)
             if not self._connection.closed:
                 self._dispatch(api, version, frame)
         except Exception as error:
@@ -174,52 +199,49 @@ class KafkaSession:
             connection.client_id = repr(client_id)
         body = request_schema.decode(frame, body_at, has_tagged_header=request_schema.flexible)
 
-        exchange = _Exchange(api, correlation_id, response_schema)
-        self._exchanges.append(exchange)
+        pending = _PendingResponse(api, correlation_id, response_schema)
+        self._pending.append(pending)
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
         if not inspect.isawaitable(response):
-            self._respond(exchange, response)
+            self._respond(pending, response)
         elif pipelined:
             connection.request_started()
-            self._finish_later(exchange, response, connection.request_finished)
+            self._finish_later(pending, response, connection.request_finished)
         else:
             connection.pause_reading()
-            self._finish_later(exchange, response, connection.resume_reading)
+            self._finish_later(pending, response, connection.resume_reading)
             if len(frame) > SMALL_FRAME_BYTES:  # The handler keeps the request while it waits.
                 self._actor.server.memory.charge(len(frame))
-                exchange.charged_bytes = len(frame)
-        # A connection gets one request per loop iteration, so that a flood of requests cannot delay the heartbeats.
-        connection.pause_reading()
-        self._actor.loop.call_soon(connection.resume_reading)
+                pending.charged_bytes = len(frame)
 
     # Responding
 
     def _finish_later(
-        self, exchange: _Exchange, response: Awaitable[Message | None], on_done: Callable[[], None]
+        self, pending: _PendingResponse, response: Awaitable[Message | None], on_done: Callable[[], None]
     ) -> None:
         def finish(task: asyncio.Future[Message | None]) -> None:
             try:
                 if not task.cancelled():
-                    self._respond(exchange, task.result())
+                    self._respond(pending, task.result())
             except Exception as error:
-                self._fail(exchange.api, error)
-            self._actor.server.memory.release(exchange.charged_bytes)
+                self._fail(pending.api, error)
+            self._actor.server.memory.release(pending.charged_bytes)
             on_done()
 
         self._actor.server.track(response).add_done_callback(finish)
 
-    def _respond(self, exchange: _Exchange, response: Message | None) -> None:
+    def _respond(self, pending: _PendingResponse, response: Message | None) -> None:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
         if response is None:
-            exchange.frame = b""
+            pending.frame = b""
         else:
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
-            has_tagged_fields = exchange.schema.flexible and exchange.api is not apis.API_VERSIONS
-            frame = exchange.schema.encode(response, bytearray(_RESPONSE_HEADER.size + has_tagged_fields))
-            _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, exchange.correlation_id)
-            exchange.frame = frame
-        while self._exchanges and (ready := self._exchanges[0].frame) is not None:
-            self._exchanges.popleft()
+            has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
+            frame = pending.schema.encode(response, bytearray(_RESPONSE_HEADER.size + has_tagged_fields))
+            _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
+            pending.frame = frame
+        while self._pending and (ready := self._pending[0].frame) is not None:
+            self._pending.popleft()
             self._connection.write([ready])
 
     def _fail(self, api: KafkaApi, error: Exception) -> None:

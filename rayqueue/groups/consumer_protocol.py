@@ -30,11 +30,11 @@ def decode_subscription(data: bytes) -> list[str] | None:
         return None
 
 
-def decode_assignment(data: bytes) -> dict[str, list[int]] | None:
-    """Returns the assigned partitions by topic, or None if the bytes are not an assignment."""
+def decode_assignment(data: bytes, max_topics: int = MAX_LONG_LIST) -> dict[str, list[int]] | None:
+    """Returns the assigned partitions of the first `max_topics` topics, or None if the bytes are not an assignment."""
     reader = _Reader(data)
     try:
-        return {reader.topic(): reader.partitions() for _ in range(reader.topic_count())}
+        return {reader.topic(): reader.partitions() for _ in range(min(reader.topic_count(), max_topics))}
     except (struct.error, ValueError):
         return None
 

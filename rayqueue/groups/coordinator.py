@@ -60,7 +60,7 @@ from rayqueue.groups.records import (
     encoded_size,
 )
 from rayqueue.groups.timers import TimerKey, Timers
-from rayqueue.protocol.api import Empty
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -702,7 +702,9 @@ class GroupCoordinatorShard:
         member, is_stable = classic.members[member_id], metadata.state == STABLE
         assignment = classic.assignments[member_id].data if is_stable else b""
         is_consumer = metadata.protocol_type == consumer_protocol.PROTOCOL_TYPE
-        partitions = (is_consumer and consumer_protocol.decode_assignment(assignment)) or {}
+        # The limit keeps a hostile assignment cheap to describe. It leaves room for topics that have been deleted.
+        max_topics = len(self._topics) + MAX_SHORT_LIST
+        partitions = (is_consumer and consumer_protocol.decode_assignment(assignment, max_topics)) or {}
         assigned = [
             AssignedTopic(self._topics[name].topic_id, name, sorted(numbers))
             for name, numbers in sorted(partitions.items())

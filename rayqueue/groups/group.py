@@ -276,7 +276,8 @@ class ConsumerGroup:
         is_current = request.member_epoch == current.member_epoch
         # A Kafka member takes the epoch immediately and applies the assignment later, so its list can lag behind the
         # current epoch. Under an older epoch it has only missed a response, which cannot have freed a listed partition.
-        if is_current if kafka is None else not is_current:
+        is_reliable = is_current if kafka is None else not is_current
+        if is_reliable:
             self._check_owned(member_id, request.owned)
         # Under an older epoch, a partition can be missing from `owned` because the member had not received it yet.
         return records + self._release_revoked(member_id, request.owned) if is_current else records

@@ -45,8 +45,8 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
         crc: The CRC32C of the message's body, continued over its metadata.
         position: The position of the message in the connection's shared memory, in bytes.
         size: The size of the message in the shared memory, or 0 if the message is in the frame.
-        needs_predecessor: Whether the producer's previous batch may have failed, so that this one must be rejected if
-            the partition does not know the producer.
+        is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
+            Kafka clients do so, and rayqueue's producer does not.
     """
 
     topic_id: TopicId
@@ -62,7 +62,7 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     crc: UInt32
     position: Int64 = 0
     size: Int64 = 0
-    needs_predecessor: bool = False
+    is_pipelined: bool = False
 
 
 class ProduceRequest(msgspec.Struct, array_like=True, gc=False):

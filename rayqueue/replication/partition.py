@@ -45,7 +45,6 @@ from rayqueue.errors import (
     NotEnoughReplicasAfterAppend,
     NotLeaderOrFollower,
     OffsetOutOfRange,
-    OutOfOrderSequence,
     RayQueueError,
     RequestTimeout,
     StorageError,
@@ -416,10 +415,10 @@ class Partition:
         if batch.leader_epoch < self.leader_epoch and batch.producer_id >= GROUP_PRODUCER_BASE:
             # A group coordinator owns its groups for one leader epoch. Another process may own them in this one.
             raise FencedLeaderEpoch(f"Partition {self} has leader epoch {self.leader_epoch}, not {batch.leader_epoch}.")
+        if batch.is_pipelined and batch.producer_id not in self.producers.entries:
+            self.producers.check_first(batch.producer_id, batch.base_sequence)
         if acks == ACKS_ALL and len(leader.isr) < self.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr(leader))
-        if batch.needs_predecessor and batch.producer_id not in self.producers.entries:
-            raise OutOfOrderSequence(f"The previous batch of producer {batch.producer_id} is not in partition {self}.")
 
     def _describe_small_isr(self, leader: IsrTracker) -> str:
         required = self.config.min_insync_replicas

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced
 from rayqueue.protocol.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
 
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
+MAX_DEFERRED_BATCHES = 1_000
 
 
 class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
@@ -58,6 +59,23 @@ class ProducerStateManager:
             self.entries: dict[int, ProducerStateEntry] = _decode_snapshot(snapshot) if snapshot else {}
         except msgspec.DecodeError as error:
             raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
+        self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
+
+    def check_first(self, producer_id: int, base_sequence: int) -> None:
+        """Keeps a batch of an unknown producer from overtaking one that has failed or has gone to another leader.
+
+        A sequence number above 0 can also mean that the producer has expired. A retry distinguishes the two cases,
+        because a Kafka client retries its oldest unacknowledged batch first. So such a batch is rejected once.
+
+        Raises:
+            NotLeaderOrFollower: The client must send the batch again. Every client retries after this error.
+        """
+        if base_sequence == 0 or (producer_id, base_sequence) in self._deferred:
+            # This batch can still fail, so the batches behind it must be rejected again.
+            self._deferred = [batch for batch in self._deferred if batch[0] != producer_id]
+            return
+        self._deferred = [*self._deferred[-MAX_DEFERRED_BATCHES:], (producer_id, base_sequence)]
+        raise NotLeaderOrFollower(f"The leader has no earlier batch of producer {producer_id}. Send the batch again.")
 
     def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> BatchMetadata | None:
         """Returns the original if a batch is a duplicate, or None if the batch may be appended.

@@ -100,6 +100,19 @@ def test_kafka_consumer_reads_a_compacted_topic(start_cluster):
     assert [(one.offset(), one.key(), one.value()) for one in messages] == [(8, b"0", b"2"), (10, b"2", b"2")]
 
 
+@pytest.mark.slow
+def test_idempotent_producer_continues_after_the_leader_has_forgotten_it(start_cluster):
+    env = start_cluster(config={"producer.id.expiration.ms": 1, "log.retention.check.interval.ms": 10})
+    topic, producer, errors = env.topic(), env.kafka_producer(batch_num_messages=1), []
+    for number in range(20):
+        producer.produce(topic, b"%d" % number, on_delivery=lambda error, _: errors.append(error))
+        if number % 5 == 4:
+            assert producer.flush(TIMEOUT) == 0
+            time.sleep(0.1)  # The producer expires.
+    assert errors == [None] * 20
+    assert env.read_numbers(topic) == list(range(20))
+
+
 def test_transactional_producer_fails_with_a_fatal_error(env):
     with pytest.raises(confluent_kafka.KafkaException) as raised:
         env.kafka_producer(transactional_id="t").init_transactions(TIMEOUT)

@@ -137,15 +137,18 @@ def test_duplicate_batch_is_acknowledged_and_a_gap_is_rejected(env):
     assert [(result["error_code"], result["base_offset"]) for result in results] == expected
 
 
-def test_second_batch_of_a_new_producer_does_not_overtake_the_retry_of_its_first(start_cluster):
-    env = start_cluster()
-    connection, name = env.connect(env.kafka_metadata()["brokers"][0]), "later"
-    first, second = (build_batch([b"%d" % sequence], producer=(5, 0, sequence)) for sequence in range(2))
-    assert connection.produce(name, first)["error_code"] == errors.UnknownTopicOrPartition.code
-    env.admin.create_topic(name)
+def test_later_batch_of_an_unknown_producer_is_accepted_only_as_a_retry(env):
+    topic = env.topic()
+    connection, retriable = env.connect_to_leader(topic), errors.NotLeaderOrFollower.code
 
-    assert connection.produce(name, second)["error_code"] == errors.OutOfOrderSequence.code
-    assert [connection.produce(name, batch)["base_offset"] for batch in (first, second)] == [0, 1]
+    def send(producer_id, sequence):
+        result = connection.produce(topic, build_batch([b"v"], producer=(producer_id, 0, sequence)))
+        return result["error_code"], result["base_offset"]
+
+    # The first batch of this producer has gone to the previous leader.
+    assert [send(5, sequence) for sequence in (1, 2, 0, 1, 2)] == [(retriable, -1)] * 2 + [(0, 0), (0, 1), (0, 2)]
+    # This producer has expired.
+    assert [send(6, sequence) for sequence in (70, 71, 70, 71)] == [(retriable, -1)] * 2 + [(0, 3), (0, 4)]
 
 
 def test_rejected_batch_gets_an_error_code_and_no_offset(env):
