@@ -9,7 +9,7 @@ from rayqueue.errors import RayQueueError
 from tests.chaos.member import SESSION_MS
 from tests.chaos.processes import running
 from tests.chaos.waiting import NotYet, pause, until
-from tests.chaos.world import NotPossible, World, killed, named, state, stopped
+from tests.chaos.world import NotPossible, TargetGone, World, killed, named, state, stopped
 
 MOVED_WAIT_S = 15.0
 BACK_WAIT_S = 120.0
