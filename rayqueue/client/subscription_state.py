@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from rayqueue.client.completed_fetch import CompletedFetch
@@ -175,10 +176,11 @@ class SubscriptionState:
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
+        create_layout: Returns the columns of a topic. The console replaces it to read only storage types.
     """
 
     def __init__(self, allow_pickle: bool = False) -> None:
-        self._allow_pickle = allow_pickle
+        self.create_layout: Callable[[TopicInfo], TopicLayout] = partial(TopicLayout, allow_pickle=allow_pickle)
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
@@ -189,7 +191,7 @@ class SubscriptionState:
         """Adds a partition that has no position yet."""
         layout = self._layouts.get(topic.name)
         if layout is None or layout.topic_id != topic.topic_id:
-            layout = self._layouts[topic.name] = TopicLayout(topic, self._allow_pickle)
+            layout = self._layouts[topic.name] = self.create_layout(topic)
         state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
         return state
 

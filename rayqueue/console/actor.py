@@ -28,6 +28,8 @@ PREFERRED_PORT = 8092
 # Event streams never end, so a stop cancels the running handlers almost immediately.
 SHUTDOWN_TIMEOUT_S = 0.05
 KEEPALIVE_TIMEOUT_S = 75.0
+# The cursor of a page of messages has an entry for each partition.
+MAX_URL_BYTES = 256 << 10
 
 
 class HttpListener:
@@ -49,6 +51,7 @@ class HttpListener:
         runner = web.AppRunner(
             app,
             access_log=None,
+            max_line_size=MAX_URL_BYTES,
             handler_cancellation=True,
             shutdown_timeout=SHUTDOWN_TIMEOUT_S,
             keepalive_timeout=KEEPALIVE_TIMEOUT_S,

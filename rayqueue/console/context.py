@@ -12,12 +12,13 @@ from rayqueue import aio
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.coordinator_client import MetadataListener
 from rayqueue.coordination.metadata import ClusterState, Record
-from rayqueue.errors import BrokerNotAvailable
+from rayqueue.errors import BrokerNotAvailable, UnknownTopicOrPartition
 from rayqueue.net.addresses import format_addresses
 
 T = TypeVar("T")
 
 CLIENT_ID = "rayqueue-console"
+TOPIC_WAIT_S = 0.2
 
 
 class ConsoleContext:
@@ -77,6 +78,17 @@ class ConsoleContext:
             "security.protocol": config.security_protocol,
             "ssl.ca.location": config.ssl_ca_location,
         }
+
+    async def wait_for_topic(self, name: str) -> None:
+        """Waits briefly until `state` contains a topic, because it can lag behind a creation.
+
+        Raises:
+            UnknownTopicOrPartition: The topic does not exist.
+        """
+        deadline = self._actor.loop.time() + TOPIC_WAIT_S
+        while name not in self.state.topics:
+            if not await self._actor.metadata.wait_for(self.metadata_index + 1, deadline - self._actor.loop.time()):
+                raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a background task until the console stops. An exception in the task restarts the console."""

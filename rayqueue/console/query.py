@@ -1,0 +1,108 @@
+"""The API of the Query page. Each query runs in a new process, which `query_worker` describes.
+
+DuckDB's own limits cover neither all of its allocations nor all of its loops. A separate process can be given a hard
+memory limit and can be killed, so that no query takes the metrics down. It also never holds the member token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import logging
+import os
+import sys
+
+import msgspec
+from aiohttp import web
+
+from rayqueue.console.context import CONTEXT
+from rayqueue.console.http import json_response, read_body, read_query
+from rayqueue.console.query_worker import MAX_ROWS, QueryFailure, QueryRequest
+from rayqueue.console.reader import Selection
+from rayqueue.console.security import not_a_write
+from rayqueue.errors import ConfigError, from_code
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_S = 30.0
+MAX_CONCURRENT_QUERIES = 2
+NOT_INSTALLED = "Queries need DuckDB. Run `pip install 'rayqueue[query]'` on the nodes of the brokers."
+
+_SLOTS = web.AppKey("query slots", asyncio.Semaphore)
+
+routes = web.RouteTableDef()
+
+
+class _Statement(msgspec.Struct):
+    sql: str
+
+
+def setup(app: web.Application) -> None:
+    """Adds the routes."""
+    app[_SLOTS] = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+    app.add_routes(routes)
+
+
+def _has_duckdb() -> bool:
+    return importlib.util.find_spec("duckdb") is not None
+
+
+@routes.get("/api/query")
+async def describe_queries(request: web.Request) -> web.Response:
+    """Returns whether queries are available, and their limits."""
+    available = _has_duckdb()
+    message = "" if available else NOT_INSTALLED
+    return json_response({"available": available, "message": message, "max_rows": MAX_ROWS, "timeout_s": TIMEOUT_S})
+
+
+@routes.post("/api/topics/{topic}/query")
+@not_a_write
+async def run_query(request: web.Request) -> web.Response:
+    """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
+    if not _has_duckdb():
+        raise web.HTTPNotImplemented(text=NOT_INSTALLED)
+    sql, selection = (await read_body(request, _Statement)).sql, read_query(request, Selection)
+    query = QueryRequest(request.app[CONTEXT].client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
+    slots = request.app[_SLOTS]
+    if slots.locked():
+        raise web.HTTPTooManyRequests(text=f"{MAX_CONCURRENT_QUERIES} queries are already running. Retry later.")
+    async with slots:
+        return web.Response(body=await _run_worker(query), content_type="application/json")
+
+
+async def _run_worker(query: QueryRequest) -> bytes:
+    environment = {
+        # The loader and OpenSSL may need these. The console's other variables can contain credentials.
+        **{name: value for name, value in os.environ.items() if name.startswith(("LD_", "DYLD_", "SSL_CERT_"))},
+        "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
+        # Other allocators and unused threads reserve memory that would count against the limit.
+        "ARROW_DEFAULT_MEMORY_POOL": "system",
+        "OMP_NUM_THREADS": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+    }
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-P",
+        "-m",
+        "rayqueue.console.query_worker",
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        env=environment,
+    )
+    try:
+        async with asyncio.timeout(query.timeout_s):
+            output, errors = await process.communicate(msgspec.json.encode(query))
+    except TimeoutError:
+        raise ConfigError(f"The query did not finish within {query.timeout_s:g} s. Select a smaller range.") from None
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if process.returncode:
+        log.warning("A query exited with status %d: %s", process.returncode, errors[-2000:].decode(errors="replace"))
+        raise ConfigError("The query's process failed, probably because it ran out of memory. Select a smaller range.")
+    if (failure := msgspec.json.decode(output, type=QueryFailure)).message:
+        raise from_code(failure.code, failure.message)
+    return output

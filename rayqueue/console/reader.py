@@ -1,0 +1,95 @@
+"""Reads the records of a topic that a request selects, for browsing, exports and queries."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import closing
+from typing import Annotated, Any
+
+import msgspec
+import pyarrow as pa
+
+from rayqueue.client.metadata import PartitionQuery, unknown_partition
+from rayqueue.console.filters import RecordFilter
+from rayqueue.console.records import StorageLayout
+from rayqueue.data.reader import RangeReader
+from rayqueue.data.topic_range import TopicRange
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+
+NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+# The limit for looking up the topic and its offsets, which fails while a partition is offline.
+LOOKUP_TIMEOUT_S = 10.0
+
+
+class Selection(msgspec.Struct):
+    """The query parameters that select records. Each end is exclusive, and the offsets apply to every partition.
+
+    Attributes:
+        partition: The only partition to read, or None for all.
+        start_ms: Each partition starts at its first record with at least this timestamp.
+        end_ms: Each partition ends at its first record with at least this timestamp.
+        filter: The conditions for `RecordFilter`.
+    """
+
+    partition: NonNegative | None = None
+    start_offset: NonNegative = 0
+    end_offset: NonNegative = 2**63 - 1
+    start_ms: NonNegative | None = None
+    end_ms: NonNegative | None = None
+    filter: str = ""
+
+
+class TopicReader(RangeReader):
+    """A blocking consumer that returns storage types, and skips records that retention deletes during a read.
+
+    Args:
+        settings: The connection settings.
+    """
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        super().__init__(settings, on_missing="earliest")
+        self._core.subscriptions.create_layout = StorageLayout
+
+    def select(self, topic: str, selection: Selection) -> tuple[StorageLayout, TopicRange, RecordFilter]:
+        """Returns the topic's columns, the selected offsets that exist now, and the filter.
+
+        Raises:
+            UnknownTopicOrPartition: The topic or the partition does not exist.
+            ConfigError: The filter is invalid.
+            RequestTimeout: A partition is offline.
+        """
+        partitions, layout = self.look_up(topic, selection.partition)
+        record_filter = RecordFilter(layout, selection.filter)
+        lows = self.offsets_at(
+            topic, partitions, EARLIEST_TIMESTAMP if selection.start_ms is None else selection.start_ms
+        )
+        highs = self.offsets_at(topic, partitions, LATEST_TIMESTAMP)
+        ends = highs if selection.end_ms is None else self.offsets_at(topic, partitions, selection.end_ms)
+        intervals = {}
+        for partition, low, high, end in zip(partitions, lows, highs, ends, strict=True):
+            # An offset is negative if no record is that recent.
+            first, last = max(low, selection.start_offset), min(high if end < 0 else end, selection.end_offset)
+            if low >= 0 and first < last:
+                intervals[partition] = [(first, last)]
+        return layout, TopicRange(topic, intervals, layout.topic_id.hex()), record_filter
+
+    def look_up(self, topic: str, partition: int | None) -> tuple[Sequence[int], StorageLayout]:
+        """Returns the selected partitions and the columns of a topic."""
+        # Unlike an assignment, this lookup never creates the topic.
+        info = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.topic, topic))
+        if partition is not None and partition >= len(info.partitions):
+            raise unknown_partition(info, partition)
+        return range(len(info.partitions)) if partition is None else [partition], StorageLayout(info)
+
+    def offsets_at(self, topic: str, partitions: Sequence[int], timestamp: int) -> list[int]:
+        """Returns the offset of each partition for a time, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
+        queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
+        results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.list_offsets, queries))
+        return [result.offset for result in results]
+
+    def batches(self, offsets: TopicRange) -> Generator[pa.RecordBatch]:
+        """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""
+        with closing(self.read(offsets)) as tables:
+            for table in tables:
+                yield from table.combine_chunks().to_batches()

@@ -1,0 +1,76 @@
+"""Runs the work of a request that reads records on a thread of its own.
+
+Decoding and filtering take too long for the event loop. The thread runs a generator one step at a time, so a client
+that reads slowly slows the generator down, and the memory stays bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from aiohttp import web
+
+from rayqueue.console.context import ConsoleContext
+from rayqueue.console.reader import TopicReader
+from rayqueue.errors import BrokerNotAvailable
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Each reader buffers up to about 50 MB.
+MAX_READERS = 16
+
+
+class ReaderThreads:
+    """Limits the number of concurrent readers, and stops a reader when its request ends.
+
+    Args:
+        context: The console's context.
+
+    Attributes:
+        active: The number of readers that have not been closed yet.
+    """
+
+    def __init__(self, context: ConsoleContext) -> None:
+        self.active = 0
+        self._context = context
+
+    async def run(self, work: Callable[[TopicReader], Generator[T]]) -> AsyncGenerator[T]:
+        """Yields the results of a generator, which must not yield None. The caller must close the result.
+
+        Raises:
+            BrokerNotAvailable: There are too many readers.
+        """
+        if self.active >= MAX_READERS:
+            raise BrokerNotAvailable(
+                f"The console is already serving {MAX_READERS} readers. Close a tab, or retry later."
+            )
+        loop = asyncio.get_running_loop()
+        reader = TopicReader(self._context.client_settings())
+        steps, thread = work(reader), ThreadPoolExecutor(1, "console-reader")
+
+        def close() -> None:
+            with reader:
+                steps.close()
+
+        self.active += 1
+        try:
+            while (result := await loop.run_in_executor(thread, next, steps, None)) is not None:
+                yield result
+        finally:
+            reader.stop()
+            loop.run_in_executor(thread, close).add_done_callback(self._closed)
+            thread.shutdown(wait=False)
+
+    def _closed(self, result: asyncio.Future[None]) -> None:
+        self.active -= 1
+        if (error := result.exception()) is not None:
+            log.warning("Failed to close a reader: %r", error)
+
+
+READERS = web.AppKey("readers", ReaderThreads)

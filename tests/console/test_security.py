@@ -1,0 +1,123 @@
+"""Authentication, and the protections against other sites."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trustme
+
+import rayqueue
+from rayqueue.console import security
+from rayqueue.testing import InProcessCluster
+from tests.console.support import Api, Response
+
+TOKEN = "secret"
+READ, WRITE = "/api/query", "/api/topics/t/messages"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    config = {"token": TOKEN, "console.allowed.hosts": "proxy.example, *.corp.example"}
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, console=True) as cluster:
+        with rayqueue.AdminClient(cluster.bootstrap_servers, token=TOKEN) as admin:
+            admin.create_topic("t")
+        yield cluster
+
+
+@pytest.fixture
+def api(cluster: InProcessCluster) -> Api:
+    return Api(cluster.console_url)
+
+
+def cookie_of(response: Response) -> dict[str, str]:
+    return {"Cookie": response.headers["Set-Cookie"].partition(";")[0]}
+
+
+@pytest.fixture
+def session(api: Api) -> dict[str, str]:
+    return cookie_of(api.post("/api/session", {"token": TOKEN}))
+
+
+def test_only_static_files_are_public(api: Api, cluster: InProcessCluster) -> None:
+    member_token = (cluster.data_dir / "member-token").read_text().strip()
+    for token in (None, "wrong", member_token):
+        for path in (READ, "/metrics", "/api/topics/t/export", "/api/unknown", "/%61pi/query"):
+            assert Api(api.url, token).get(path).error == (401, "Unauthorized")
+    assert api.get("/api/session").json() == {"token_required": True, "authenticated": False}
+    assert api.get("/topics/t/messages").body == api.get("/").body == api.get("/static/index.html").body
+    assert api.get("/static/../security.py").status == api.get("/static/%2e%2e/security.py").status == 404
+    assert Api(api.url, TOKEN).get(READ).status == 200
+    assert Api(api.url, TOKEN).get("/api/unknown").error == (404, "NotFound")
+
+
+def test_login_sets_a_cookie_without_the_token(api: Api) -> None:
+    assert api.post("/api/session", {"token": "wrong"}).status == 401
+    response = api.post("/api/session", {"token": TOKEN})
+    header = response.headers["Set-Cookie"]
+    assert "HttpOnly" in header and "SameSite=Strict" in header and TOKEN not in header
+    assert api.get(READ, headers=cookie_of(response)).status == 200
+    assert api.get(READ, headers={"Cookie": cookie_of(response)["Cookie"].replace("=", "=9")}).status == 401
+
+
+def test_session_expires(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(security, "SESSION_LIFETIME_S", -1)
+    assert api.get(READ, headers=cookie_of(api.post("/api/session", {"token": TOKEN}))).status == 401
+
+
+def test_ticket_logs_in_once(api: Api, session: dict[str, str]) -> None:
+    assert api.request("POST", "/api/tickets", {}, session).status == 401
+    path = Api(api.url, TOKEN).post("/api/tickets", {}).json()["path"]
+    assert api.get(READ, headers=cookie_of(api.get(path))).status == 200
+    assert "Set-Cookie" not in api.get(path).headers
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Host": "localhost:1234"}, 200),
+        ({"Host": "[::1]:1234"}, 200),
+        ({"Host": "a.corp.example"}, 200),
+        ({"Host": "attacker.example"}, 403),
+        ({"Host": "127.0.0.1.attacker.example"}, 403),
+        ({"Host": "service.example", "Authorization": f"Bearer {TOKEN}"}, 200),
+        ({"Host": "10.0.0.1:80", "Origin": "http://10.0.0.1:80"}, 200),
+        ({"Origin": "https://proxy.example"}, 200),
+        ({"Origin": "http://127.0.0.1:1"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Sec-Fetch-Site": "same-site"}, 403),
+        ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}, 403),
+    ],
+)
+def test_host_and_origin(api: Api, session: dict[str, str], headers: dict[str, str], status: int) -> None:
+    assert api.get(READ, headers=session | headers).status == status
+    assert api.request("POST", WRITE, {}, session | headers).status == status
+
+
+def test_a_form_cannot_write(api: Api, session: dict[str, str]) -> None:
+    assert api.request("POST", WRITE, {}, session | {"Content-Type": "text/plain"}).status == 415
+
+
+def test_every_response_has_the_security_headers(api: Api) -> None:
+    for response in (api.get("/"), api.get(READ), Api(api.url, TOKEN).get("/api/topics/t/export")):
+        assert security.RESPONSE_HEADERS.items() <= dict(response.headers).items()
+
+
+def test_read_only_console_with_tls(tmp_path: Path) -> None:
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "node.pem")
+    tls = {"security.protocol": "SSL", "ssl.ca.location": str(tmp_path / "ca.pem"), "token": TOKEN}
+    config = {**tls, "ssl.certificate.location": str(tmp_path / "node.pem"), "console.read.only": True}
+    with InProcessCluster(tmp_path / "data", config=config, console=True) as cluster:
+        with rayqueue.AdminClient(cluster.bootstrap_servers, **tls) as admin:
+            admin.create_topic("t")
+        assert cluster.console_url.startswith("https://")
+        api = Api(cluster.console_url, TOKEN, ssl.create_default_context(cafile=tmp_path / "ca.pem"))
+        assert "Secure" in api.post("/api/session", {"token": TOKEN}).headers["Set-Cookie"]
+        assert api.get("/api/session").json()["read_only"] is True
+        assert api.post(WRITE, {"value": "x"}).error == (403, "Forbidden")
+        assert api.get("/api/topics/t/export", format="jsonl").body == b""
