@@ -45,8 +45,9 @@ from rayqueue.errors import (
 )
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server
-from rayqueue.protocol.api import Api, Identity
+from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
+from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,9 @@ class Actor(ABC, Generic[Options]):
             queued_max_bytes=config.queued_max_bytes,
             allocate=allocate,
         )
+        self.server.register(METRICS, self._handle_metrics)
         self.listener: Listener = self.server
+        self._loop_delay = Histogram()
         self._started_ms = wall_ms()
         self._status: tuple[str, BaseException | None] = ("starting", None)
         self._locks: list[ProcessLock] = []
@@ -177,6 +180,9 @@ class Actor(ABC, Generic[Options]):
 
         The listener is closed and all tasks have ended. The lock is still held, and the disk pool is still available.
         """
+
+    async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        """Adds the subclass's own metrics to those that all actors have."""
 
     # Methods for any thread
 
@@ -385,17 +391,36 @@ class Actor(ABC, Generic[Options]):
                 lock.release()
 
     async def _main(self) -> None:
-        self._heartbeat()
+        self._heartbeat(time.monotonic())
         self.spawn(self.run())
         await self._stop_requested.wait()
         await self._begin_closing()
         await _cancel(asyncio.all_tasks() - {asyncio.current_task()})
         await asyncio.sleep(0)  # Closed transports release their sockets in the next iteration.
 
-    def _heartbeat(self) -> None:
+    def _heartbeat(self, due_s: float) -> None:
+        now_s, interval_s = time.monotonic(), self.options.config.broker_heartbeat_interval_ms / 1000
+        self._loop_delay.observe(max(0.0, now_s - due_s))
+        self.loop.call_later(interval_s, self._heartbeat, now_s + interval_s)
         for lock in self._locks:
             lock.heartbeat()
-        self.loop.call_later(self.options.config.broker_heartbeat_interval_ms / 1000, self._heartbeat)
+
+    async def _handle_metrics(self, _: Empty) -> ProcessMetrics:
+        report, server = self.report(), self.server
+        metrics = ProcessMetrics(
+            state=report.state,
+            problem=report.problem,
+            pid=report.pid,
+            directory=report.directory,
+            log_file=report.log_file,
+            started_ms=report.started_ms,
+            quorum_role=report.quorum_role,
+            loop_delay=self._loop_delay,
+            connections=server.count_connections(),
+            requests={"native": dict(server.request_durations), "kafka": dict(server.kafka_request_durations)},
+        )
+        await self.add_metrics(metrics)
+        return metrics
 
     def _begin_closing(self) -> asyncio.Task[None]:
         async def close() -> None:

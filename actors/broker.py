@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import shutil
 import uuid
 from collections.abc import Callable
 from functools import partial
@@ -31,11 +33,14 @@ from rayqueue.protocol.groups import (
     FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
 )
+from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
+from rayqueue.storage.log import QUARANTINE_SUFFIX
 
 log = logging.getLogger(__name__)
 
 CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
 CONTROLLED_SHUTDOWN_RETRY_S = 0.25
+DISK_METRICS_TIMEOUT_S = 0.5
 STANDBY_RETRY_S = 1.0
 
 
@@ -76,6 +81,7 @@ class Broker(BrokerActor):
         self._needs_group_coordinator = False
         self._needs_console = False
         self._may_have_console = options.config.console_enable  # An earlier process may have started one.
+        self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
         self.server.register(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
@@ -213,6 +219,25 @@ class Broker(BrokerActor):
             log.exception("Failed to start %s", description)
             return False
         return True
+
+    # Metrics
+
+    async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        # A hanging disk delays the response only briefly, and measurements do not pile up behind it.
+        if self._measuring_disk is None or self._measuring_disk.done():
+            self._measuring_disk = self.run_blocking(self._measure_disk)
+        for measured in (await asyncio.wait([self._measuring_disk], timeout=DISK_METRICS_TIMEOUT_S))[0]:
+            metrics.disk = measured.result()
+
+    def _measure_disk(self) -> DiskMetrics | None:
+        partitions = self.options.directory / "partitions"
+        try:
+            usage = shutil.disk_usage(self.options.directory)
+            names = os.listdir(partitions) if partitions.exists() else []
+        except OSError as error:
+            log.debug("Failed to measure the disk of %s: %s", self.options.directory, error)
+            return None
+        return DiskMetrics(usage.total, usage.free, sum(name.endswith(QUARANTINE_SUFFIX) for name in names))
 
     # Requests
 

@@ -55,6 +55,7 @@ from rayqueue.coordination.controller import (
 )
 from rayqueue.coordination.metadata import describe_cluster
 from rayqueue.coordination.node import CoordinatorNode
+from rayqueue.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -69,6 +70,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Api
+from rayqueue.protocol.metrics import ControllerMetrics, ProcessMetrics
 from rayqueue.protocol.schemas import (
     DEFAULT_SCHEMA,
     data_fields,
@@ -563,6 +565,17 @@ class Coordinator(Actor[CoordinatorOptions]):
                 log.log(level, "Failed to register with coordinator %d: %s", number, error)
 
     # The overview
+
+    async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        if self.node is not None and (controller := self.node.controller) is not None:
+            quorum = self.node.raft.status()
+            placement = self.placer.report if self.placer else PlacementReport()
+            metrics.controller = ControllerMetrics(
+                controller.epoch,
+                set(controller.state.sessions),
+                placement.problems + quorum.unresponsive_voters(UNRESPONSIVE_MS),
+                sorted(voter.coordinator_id for voter in quorum.membership.voters),
+            )
 
     def _overview(self) -> ClusterOverview:
         node = self._open_node()

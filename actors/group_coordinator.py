@@ -30,6 +30,7 @@ from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
+from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.validation import validate
 
 log = logging.getLogger(__name__)
@@ -107,6 +108,12 @@ class GroupCoordinator(BrokerActor):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem, report.error = f"{problems[0]}{others}", problems[0].code
         return report
+
+    async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        for number, shard in enumerate(self._shards):
+            if (described := shard.describe_groups()) is not None:
+                metrics.shards[number] = described
+                await asyncio.sleep(0)  # Heartbeats and commits wait for at most one shard.
 
     # Metadata
 
@@ -286,6 +293,10 @@ class Shard:
         self._waiting.append(request)
         if self._waiting_timer is None:
             self._waiting_timer = self._actor.loop.call_later(LOAD_WAIT_S, self._release_waiting)
+
+    def describe_groups(self) -> list[rpc.DescribeGroupResponse] | None:
+        """Describes all groups without appending to the log, or returns None if the shard is not loaded."""
+        return self._machine.describe_groups(boot_ms()) if self._machine.is_loaded else None
 
     def _release_waiting(self) -> None:
         if self._waiting_timer is not None:

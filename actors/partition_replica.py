@@ -32,6 +32,7 @@ from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import REGISTER_REPLICA_ACTOR, RegisterReplicaActor
+from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.replication.apis import ReplicaApis
 from rayqueue.replication.context import ReplicaContext
@@ -167,6 +168,10 @@ class PartitionReplica(BrokerActor):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others
         return report
+
+    async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        if self.manager is not None:
+            metrics.replica = self.manager.metrics()
 
     async def close(self) -> None:
         if self.manager is not None and await self.manager.close():

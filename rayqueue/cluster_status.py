@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
+from rayqueue.protocol.controller import TopicInfo
+
 WIDTH = 100
 
 
@@ -200,6 +202,12 @@ class ClusterStatus:
         return not self.problems
 
     @property
+    def headline(self) -> str:
+        """One sentence that states whether the cluster is healthy."""
+        title = f"{self.name} ({self.cluster_id})" if self.name and self.cluster_id else self.name or self.cluster_id
+        return f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}."
+
+    @property
     def brokers(self) -> list[ProcessStatus]:
         """The broker processes, sorted by id."""
         return [process for process in self.processes if process.role == "broker"]
@@ -270,8 +278,7 @@ class ClusterStatus:
         Args:
             verbose: Whether to include every process and every partition.
         """
-        title = f"{self.name} ({self.cluster_id})" if self.name and self.cluster_id else self.name or self.cluster_id
-        lines = _wrap(f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}.", "", "  ")
+        lines = _wrap(self.headline, "", "  ")
         problem_counts = {
             "offline": self.offline,
             "under-replicated": self.under_replicated,
@@ -369,6 +376,28 @@ class ClusterStatus:
             for p in topic.partitions
         ]
         return _table(("TOPIC", "PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"), rows)
+
+
+def topic_status(topic: TopicInfo, serving: set[str]) -> TopicStatus:
+    """Describes a topic. `serving` contains the incarnations of the replica actors that are running."""
+    partitions = [
+        PartitionStatus(
+            partition.partition,
+            partition.leader,
+            partition.leader_epoch,
+            partition.replicas,
+            partition.isr,
+            offline=partition.leader < 0 or partition.incarnation not in serving,
+            elr=partition.elr,
+            adding=partition.adding,
+            removing=partition.removing,
+            suspect=partition.suspect,
+            min_isr=int(topic.configs["min.insync.replicas"]),
+            unclean=partition.unclean_epoch == partition.leader_epoch,
+        )
+        for partition in topic.partitions
+    ]
+    return TopicStatus(topic.name, topic.typed, partitions)
 
 
 def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[str]) -> list[str]:

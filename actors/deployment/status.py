@@ -18,18 +18,16 @@ from rayqueue.actors.options import (
 )
 from rayqueue.cluster_status import (
     ClusterStatus,
-    PartitionStatus,
     ProcessStatus,
-    TopicStatus,
     drain_problems,
     partition_problems,
     process_problems,
+    topic_status,
 )
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
 from rayqueue.net.addresses import format_address
-from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka import apis
 
 OVERVIEW_TIMEOUT_S = 5.0
@@ -80,7 +78,7 @@ def collect_status(name: str) -> ClusterStatus:
         coordinator_epoch=cluster.metadata.coordinator_epoch,
         metadata_index=cluster.metadata.index,
         processes=processes,
-        topics=[_describe_topic(topic, serving) for topic in cluster.metadata.topics],
+        topics=[topic_status(topic, serving) for topic in cluster.metadata.topics],
         problems=problems,
         voters=sorted(voter.coordinator_id for voter in cluster.quorum.membership.voters),
         console_url=cluster.console_url,
@@ -159,25 +157,3 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, 
         drain=drain,
         kafka_node_id=apis.node_id(name.member_id, slot) if role == "replica" else apis.NO_NODE,
     )
-
-
-def _describe_topic(topic: TopicInfo, serving: set[str]) -> TopicStatus:
-    """Describes a topic. `serving` contains the incarnations of the replica actors that are running."""
-    partitions = [
-        PartitionStatus(
-            partition.partition,
-            partition.leader,
-            partition.leader_epoch,
-            partition.replicas,
-            partition.isr,
-            offline=partition.leader < 0 or partition.incarnation not in serving,
-            elr=partition.elr,
-            adding=partition.adding,
-            removing=partition.removing,
-            suspect=partition.suspect,
-            min_isr=int(topic.configs["min.insync.replicas"]),
-            unclean=partition.unclean_epoch == partition.leader_epoch,
-        )
-        for partition in topic.partitions
-    ]
-    return TopicStatus(topic.name, topic.typed, partitions)

@@ -67,9 +67,16 @@ class _ResponseSize:
 
 @dataclass(slots=True)
 class _Converted:
-    """The Kafka batches of one read, the offset after them, and the records that were decoded but did not fit."""
+    """The Kafka batches of one read.
+
+    Attributes:
+        count: The number of records in them.
+        next_offset: The offset after them.
+        remainder: The records that were decoded but did not fit.
+    """
 
     data: bytes
+    count: int
     next_offset: int
     remainder: list[RecordRun]
 
@@ -215,6 +222,8 @@ class FetchApi:
         if converted.remainder:
             self._remainders.put(partition, converted.next_offset, converted.remainder)
         fetch.batches.append(converted.data)
+        partition.topic.traffic.records_out += converted.count
+        partition.topic.traffic.bytes_out += len(converted.data)
         fetch.offset = converted.next_offset
         fetch.available_bytes -= len(converted.data)
         size.used_bytes += len(converted.data)
@@ -241,7 +250,7 @@ def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: 
         log: The partition's log.
     """
     batches: list[bytes] = []
-    runs, size, leader_epoch = list(runs), 0, NO_EPOCH
+    runs, size, total, leader_epoch = list(runs), 0, 0, NO_EPOCH
     # A batch that fills the rest of the limit would cost as much as the first one, and most of it would be cut off.
     while not batches or (runs and size < limit // 2):
         if not runs and not (runs := _read_runs(log, offset, end, limit)):
@@ -255,12 +264,13 @@ def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: 
                 break
             batches.append(batch)
             size += len(batch)
+            total += count
         if count < len(run.offsets):
             runs.insert(0, run.slice(count, len(run.offsets)))
         offset = run.slice(0, count).next_offset
     if not batches and leader_epoch != NO_EPOCH:
         batches.append(records.write_empty_batch(offset, leader_epoch))
-    return _Converted(b"".join(batches), offset, runs)
+    return _Converted(b"".join(batches), total, offset, runs)
 
 
 def _read_runs(log: Log, offset: int, end: int, max_bytes: int) -> list[RecordRun]:

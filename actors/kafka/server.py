@@ -114,6 +114,7 @@ class _PendingResponse:
     api: KafkaApi
     correlation_id: int
     schema: Schema
+    started_s: float
     frame: bytes | bytearray | None = None
     charged_bytes: int = 0
 
@@ -199,7 +200,7 @@ class KafkaSession:
             connection.client_id = repr(client_id)
         body = request_schema.decode(frame, body_at, has_tagged_header=request_schema.flexible)
 
-        pending = _PendingResponse(api, correlation_id, response_schema)
+        pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
         self._pending.append(pending)
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
         if not inspect.isawaitable(response):
@@ -241,8 +242,9 @@ class KafkaSession:
             _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
             pending.frame = frame
         while self._pending and (ready := self._pending[0].frame) is not None:
-            self._pending.popleft()
+            sent = self._pending.popleft()
             self._connection.write([ready])
+            self._actor.server.kafka_request_durations[sent.api.name].observe(time.perf_counter() - sent.started_s)
 
     def _fail(self, api: KafkaApi, error: Exception) -> None:
         if isinstance(error, RayQueueError):

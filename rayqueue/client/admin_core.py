@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import logging
+import time
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -44,7 +45,7 @@ from rayqueue.client.descriptions import (
     TopicDescription,
     user_schema,
 )
-from rayqueue.client.metadata import ClusterMetadata, PartitionQuery, unknown_partition
+from rayqueue.client.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
 from rayqueue.client.tables import pandas_field
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
@@ -107,17 +108,19 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     ListGroupsRequest,
     OffsetCommitRequest,
-    assigned_partitions,
 )
 from rayqueue.protocol.replica import (
     DELETE_RECORDS,
     DESCRIBE_LOGS,
     EARLIEST_TIMESTAMP,
+    FIND_TIMESTAMPS,
     LATEST_TIMESTAMP,
     DeleteRecordsQuery,
     DeleteRecordsRequest,
+    FindTimestampsRequest,
     LogDescription,
     OffsetResult,
+    TimestampQuery,
 )
 from rayqueue.protocol.schemas import (
     data_fields,
@@ -326,13 +329,11 @@ class AdminCore:
 
     async def describe_group(self, group: str) -> GroupDescription:
         response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
-        topic_ids = {offset.topic_id for offset in response.offsets}
-        names = {name for member in response.members for name in member.topics}
-        names.update(name for m in response.members for name, _ in assigned_partitions(m.assigned + m.revoking))
-        topics = [
-            topic for topic in (await self._refresh()).topics if topic.name in names or topic.topic_id in topic_ids
-        ]
-        return descriptions.describe_group(response, topics, await self._describe_logs(topics))
+        known = (await self._refresh()).topics
+        topics = descriptions.group_topics(response, {t.name: t for t in known}, {t.topic_id: t for t in known})
+        logs = await self._describe_logs(topics)
+        timestamps = await self._find_timestamps(descriptions.first_unconsumed(response, topics, logs))
+        return descriptions.describe_group(response, topics, logs, timestamps, time.time_ns() // 1_000_000)
 
     async def reset_group_offsets(
         self, group: str, to: str | datetime | int | PartitionMap[int], dry_run: bool, topics: Iterable[str] | None
@@ -447,7 +448,26 @@ class AdminCore:
             return [hosted.get((query.topic_id, query.partition), missing) for query in batch]
 
         queries = [PartitionQuery(t.name, p.partition, None, t.topic_id) for t in topics for p in t.partitions]
-        outcomes: dict[int, _LogResult | RayQueueError] = {}
+        logs: dict[PartitionKey, LogDescription | str] = {}
+        for query, outcome in zip(queries, await self._ask_available_leaders(queries, send), strict=True):
+            description = outcome.description if isinstance(outcome, _LogResult) else None
+            logs[query.topic, query.partition] = description or str(outcome)
+        return logs
+
+    async def _find_timestamps(self, offsets: Mapping[PartitionKey, descriptions.RecordKey]) -> descriptions.Timestamps:
+        """Returns the timestamp of the first record from each offset on, unless its leader is unavailable."""
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[OffsetResult]:
+            request = FindTimestampsRequest([TimestampQuery(q.topic_id, q.partition, q.argument) for q in batch])
+            return (await self._network.call(leader, FIND_TIMESTAMPS, request)).results
+
+        queries = [PartitionQuery(*key, offset, topic_id) for key, (topic_id, _, offset) in offsets.items()]
+        outcomes = zip(offsets.values(), await self._ask_available_leaders(queries, send), strict=True)
+        return {key: outcome.timestamp for key, outcome in outcomes if isinstance(outcome, OffsetResult)}
+
+    async def _ask_available_leaders(self, queries: list[PartitionQuery], send: SendQueries[Any]) -> list[Any]:
+        """Returns the result of each query, or the reason why there is none after `DESCRIBE_TIMEOUT_S`."""
+        outcomes: dict[int, Any] = {}
         timeout = min(DESCRIBE_TIMEOUT_S, self._network.request_timeout)
         reason = f"The leader did not respond within {timeout:g} s."
         try:
@@ -457,12 +477,7 @@ class AdminCore:
         except RayQueueError as error:
             if not error.retriable:
                 raise
-        logs: dict[PartitionKey, LogDescription | str] = {}
-        for number, query in enumerate(queries):
-            outcome = outcomes.get(number, reason)
-            description = outcome.description if isinstance(outcome, _LogResult) else None
-            logs[query.topic, query.partition] = description or str(outcome)
-        return logs
+        return [outcomes.get(number, reason) for number in range(len(queries))]
 
     # Requests to coordinators
 

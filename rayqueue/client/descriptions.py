@@ -29,6 +29,10 @@ INTERNAL_PREFIX = "__"
 
 # Maps each topic and partition to the leader's description of its log, or to the reason why there is none.
 Logs = Mapping[tuple[str, int], LogDescription | str]
+# A topic id, a partition and an offset.
+RecordKey = tuple[bytes, int, int]
+# Maps an offset to the timestamp of the first record from there on, or to -1 if there is no such record.
+Timestamps = Mapping[RecordKey, int]
 
 
 @dataclass(frozen=True)
@@ -358,6 +362,8 @@ class GroupOffset:
         metadata: The string that was committed with the offset.
         committed_ms: The time of the commit in milliseconds since the epoch, or 0.
         error: The reason why the leader did not respond, or `""`.
+        lag_s: The age of the first record that counts as lag, in seconds. It is measured from the record's timestamp.
+            It is 0 without lag, and `None` if the leader did not respond.
     """
 
     topic: str
@@ -369,6 +375,7 @@ class GroupOffset:
     metadata: str = ""
     committed_ms: int = 0
     error: str = ""
+    lag_s: float | None = None
 
     @property
     def lag(self) -> int | None:
@@ -418,6 +425,12 @@ class GroupDescription:
         lags = [offset.lag for offset in self.offsets if offset.lag is not None]
         return sum(lags) if len(lags) == len(self.offsets) else None
 
+    @property
+    def lag_s(self) -> float | None:
+        """The largest `lag_s` of all partitions, or `None` if that of any partition is unknown."""
+        ages = [offset.lag_s for offset in self.offsets if offset.lag_s is not None]
+        return max(ages, default=0.0) if len(ages) == len(self.offsets) else None
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         members = [
@@ -430,7 +443,7 @@ class GroupDescription:
             for member in self.members
         ]
         offsets = [offset.to_dict() for offset in self.offsets]
-        names = "group", "type", "protocol", "state", "epoch", "assignor", "coordinator", "lag"
+        names = "group", "type", "protocol", "state", "epoch", "assignor", "coordinator", "lag", "lag_s"
         head = {name: getattr(self, name) for name in names}
         return {**head, "members": members, "offsets": offsets}
 
@@ -595,24 +608,59 @@ def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
     )
 
 
-def describe_group(group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs) -> GroupDescription:
-    """Combines a coordinator's description of a group with the state of all partitions of `topics`."""
+def group_topics(
+    group: DescribeGroupResponse, by_name: Mapping[str, TopicInfo], by_id: Mapping[bytes, TopicInfo]
+) -> list[TopicInfo]:
+    """Returns the topics that a group subscribes to or has committed offsets in, sorted by name."""
+    names = {name for member in group.members for name in member.topics}
+    names.update(topic.topic for member in group.members for topic in member.assigned + member.revoking)
+    names.update(by_id[offset.topic_id].name for offset in group.offsets if offset.topic_id in by_id)
+    return [by_name[name] for name in sorted(names) if name in by_name]
+
+
+def first_unconsumed(
+    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs
+) -> dict[tuple[str, int], RecordKey]:
+    """Returns the first offset that counts as lag, for each partition in which the group has lag."""
+    committed = {(c.topic_id, c.partition): c.offset for c in group.offsets}
+    found = {}
+    for topic in topics:
+        for info in topic.partitions:
+            if not isinstance(log := logs[topic.name, info.partition], str):
+                offset = max(committed.get((topic.topic_id, info.partition), NO_OFFSET), log.log_start)
+                if offset < log.high_watermark:
+                    found[topic.name, info.partition] = topic.topic_id, info.partition, offset
+    return found
+
+
+def describe_group(
+    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs, timestamps: Timestamps, now_ms: int
+) -> GroupDescription:
+    """Combines a coordinator's description of a group with the state of all partitions of `topics`.
+
+    Args:
+        group: The coordinator's description.
+        topics: The result of `group_topics`.
+        logs: The logs of these topics.
+        timestamps: The timestamps for the result of `first_unconsumed`, as far as they are known.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
     committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset != NO_OFFSET}
     owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
+    unconsumed = first_unconsumed(group, topics, logs)
     offsets = []
-    for topic in sorted(topics, key=lambda topic: topic.name):
+    for topic in topics:
         for info in topic.partitions:
             key = topic.name, info.partition
-            commit, log = committed.get((topic.topic_id, info.partition)), logs[key]
-            offset = GroupOffset(*key, None, None, None, owners.get(key, ""))
-            if commit is not None:
-                offset = replace(
-                    offset, committed=commit.offset, metadata=commit.metadata, committed_ms=commit.commit_ms
-                )
+            commit, log, owner = committed.get((topic.topic_id, info.partition)), logs[key], owners.get(key, "")
+            offset, metadata, at_ms = (commit.offset, commit.metadata, commit.commit_ms) if commit else (None, "", 0)
             if isinstance(log, str):
-                offsets.append(replace(offset, error=log))
-            else:
-                offsets.append(replace(offset, start=log.log_start, end=log.high_watermark))
+                offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log))
+                continue
+            timestamp = timestamps.get(unconsumed[key]) if key in unconsumed else -1
+            lag_s = None if timestamp is None else 0.0 if timestamp < 0 else max(0, now_ms - timestamp) / 1000
+            start, end = log.log_start, log.high_watermark
+            offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s))
     members = [_describe_member(member) for member in group.members]
     return GroupDescription(
         group.group_id,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from rayqueue.console import export, messages, query, security
+from rayqueue.console import export, messages, query, sampler, security
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
 
@@ -19,6 +19,7 @@ def create_app(context: ConsoleContext) -> web.Application:
     app = web.Application(middlewares=[error_middleware], client_max_size=MAX_REQUEST_BYTES)
     app[CONTEXT] = context
     security.setup(app)
+    sampler.setup(app)
     messages.setup(app)
     export.setup(app)
     query.setup(app)

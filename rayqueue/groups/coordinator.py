@@ -653,6 +653,11 @@ class GroupCoordinatorShard:
 
     # Descriptions
 
+    def describe_groups(self, now_ms: int) -> list[DescribeGroupResponse]:
+        """Describes all groups for monitoring. Unlike a response, the result may include uncommitted changes."""
+        self._now_ms = now_ms
+        return [self._describe_group(group) for group in self.state.groups.values()]
+
     def _existing_group(self, group_id: str) -> ConsumerGroup:
         if group_id not in self.state.groups:
             raise GroupNotFound(f"Group {group_id!r} does not exist. Run `rayqueue group list` to see all groups.")

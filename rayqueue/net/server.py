@@ -13,6 +13,8 @@ import logging
 import resource
 import socket
 import ssl
+import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -43,6 +45,7 @@ from rayqueue.protocol.api import (
     encode,
     malformed,
 )
+from rayqueue.protocol.metrics import Histogram
 
 log = logging.getLogger(__name__)
 
@@ -136,6 +139,8 @@ class Server:
         requires_token: Whether clients must present a token.
         open_kafka_session: Returns the handler for the frames of a connection whose first request is one of Kafka's.
             It is None if this process serves no Kafka clients.
+        request_durations: The time from the arrival of a request to its response, by the name of the API.
+        kafka_request_durations: The same for the requests of Kafka clients.
     """
 
     def __init__(
@@ -162,6 +167,8 @@ class Server:
         self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
         self.requires_token = bool(client_token)
         self.open_kafka_session: Callable[[ServerConnection], FrameHandler] | None = None
+        self.request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self.kafka_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self._client_token = client_token
         self._member_token = member_token
         self._tls = tls
@@ -230,6 +237,14 @@ class Server:
         task.add_done_callback(self._tasks.pop)
         return task
 
+    def count_connections(self) -> dict[str, int]:
+        """Returns the number of open connections of native clients, of Kafka clients and of cluster members."""
+        counts = {"native": 0, "kafka": 0, "member": 0}
+        for connection in self._connections:
+            is_member = connection.principal is Principal.MEMBER
+            counts["member" if is_member else "kafka" if connection.is_kafka else "native"] += 1
+        return counts
+
     def new_connection(self) -> ServerConnection:
         """Returns the protocol for an accepted socket."""
         self._accepted += 1
@@ -296,21 +311,30 @@ class Server:
         request: Any,
         _: list[Buffer],
     ) -> None:
+        started_s = time.perf_counter()
         try:
             response = handler(request)
         except Exception as error:
             connection.fail(correlation_id, _to_wire_error(api, error))
-            return
-        if not inspect.isawaitable(response):
+        else:
+            if inspect.isawaitable(response):
+                connection.request_started()
+                on_done = partial(self._handler_done, api, connection, correlation_id, started_s)
+                self.track(response).add_done_callback(on_done)
+                return
             connection.respond(correlation_id, response)
-            return
-        connection.request_started()
-        self.track(response).add_done_callback(partial(self._handler_done, api, connection, correlation_id))
+        self.request_durations[api.name].observe(time.perf_counter() - started_s)
 
     def _handler_done(
-        self, api: Api[Any, Any], connection: ServerConnection, correlation_id: int, task: asyncio.Future[Any]
+        self,
+        api: Api[Any, Any],
+        connection: ServerConnection,
+        correlation_id: int,
+        started_s: float,
+        task: asyncio.Future[Any],
     ) -> None:
         connection.request_finished()
+        self.request_durations[api.name].observe(time.perf_counter() - started_s)
         if task.cancelled():
             connection.fail(correlation_id, BrokerNotAvailable(f"The {self.identity.role} is shutting down."))
         elif (error := task.exception()) is not None:
@@ -358,6 +382,11 @@ class ServerConnection(Connection):
     def __repr__(self) -> str:
         peer = self.transport.get_extra_info("peername") or ("unknown", 0)
         return f"{self.client_id or self.principal.value} at {peer[0]}:{peer[1]}"
+
+    @property
+    def is_kafka(self) -> bool:
+        """Whether the peer speaks Kafka's protocol."""
+        return self._kafka_session is not None
 
     @property
     def is_local(self) -> bool:

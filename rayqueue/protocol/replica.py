@@ -345,6 +345,18 @@ class DeleteRecordsRequest(msgspec.Struct, array_like=True):
     queries: ShortList[DeleteRecordsQuery]
 
 
+class TimestampQuery(msgspec.Struct, array_like=True):
+    """Looks up the first committed record at or after an offset. The result has its offset and its timestamp."""
+
+    topic_id: TopicId
+    partition: int
+    offset: int
+
+
+class FindTimestampsRequest(msgspec.Struct, array_like=True):
+    queries: ShortList[TimestampQuery]
+
+
 class MeasureQuery(msgspec.Struct, array_like=True):
     """Measures the committed records from `start` up to but excluding `end`."""
 
@@ -481,3 +493,4 @@ FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, FindWrittenRespons
 VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
 SHARE_MEMORY = Api(10_110, "ShareMemory", Empty, SharedMemory)
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
+FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from time import perf_counter
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,6 +18,7 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     ProtocolError,
     RayQueueError,
+    RequestTimeout,
     StorageError,
 )
 from rayqueue.net import framing
@@ -33,6 +35,7 @@ from rayqueue.storage.log import Log
 
 Query = TypeVar("Query")
 Result = TypeVar("Result")
+TimestampLookup = Callable[[], tuple[int, int] | None]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
 # The queries of a request run in steps of this size. That overlaps their waiting, but does not occupy the loop.
@@ -54,7 +57,8 @@ class ProduceSession:
         self._server = server
         self._connection = connection
         self._is_member = connection.principal is Principal.MEMBER
-        self._in_flight: deque[tuple[int, DelayedProduce]] = deque()
+        self._in_flight: deque[tuple[int, DelayedProduce, float]] = deque()
+        self._durations = server.request_durations[rpc.PRODUCE.name]
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
 
     def handle(
@@ -65,6 +69,7 @@ class ProduceSession:
         Raises:
             ProtocolError: The request is malformed.
         """
+        started_s = perf_counter()
         if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
             # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
             buffers = self._shared_memory.copy_batches(request.batches, buffers)
@@ -86,12 +91,13 @@ class ProduceSession:
             internal_topics_allowed=self._is_member,
             on_written=on_written,
         )
-        self._in_flight.append((correlation_id, delayed))
+        self._in_flight.append((correlation_id, delayed, started_s))
 
     def _respond(self) -> None:
         frames: list[Buffer] = []
         while self._in_flight and not self._in_flight[0][1].remaining:
-            correlation_id, delayed = self._in_flight.popleft()
+            correlation_id, delayed, started_s = self._in_flight.popleft()
+            self._durations.observe(perf_counter() - started_s)
             self._connection.request_finished()
             if delayed.acks != 0:
                 header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
@@ -119,6 +125,7 @@ class ReplicaApis:
         server.register(rpc.LOCATE_DATA, lambda _: data_directory)
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
+        server.register(rpc.FIND_TIMESTAMPS, self._find_timestamps)
         server.register(rpc.DELETE_RECORDS, self._delete_records)
         server.register(rpc.DESCRIBE_LOGS, self._describe_logs)
         server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
@@ -185,6 +192,31 @@ class ReplicaApis:
             return rpc.OffsetResult(high_watermark)
         found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, high_watermark))
         return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
+
+    async def _find_timestamps(self, request: rpc.FindTimestampsRequest) -> rpc.ListOffsetsResponse:
+        """Looks up the records in a few steps on the read pool, because monitoring asks about every partition.
+
+        An error is only reported. Unlike a consumer's read, it never makes the replica suspect.
+        """
+        context = self._manager.context
+        results: list[rpc.OffsetResult] = []
+        for start in range(0, len(request.queries), CONCURRENT_QUERIES):
+            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + CONCURRENT_QUERIES]]
+            running = context.loop.run_in_executor(context.read_pool, _find_timestamps, lookups)
+            if not (await asyncio.wait([running], timeout=context.config.log_io_timeout_ms / 1000))[0]:
+                running.cancel()
+                raise RequestTimeout("Failed to read the timestamps of the records within log.io.timeout.ms.")
+            results += running.result()
+        return rpc.ListOffsetsResponse(results)
+
+    def _timestamp_lookup(self, query: rpc.TimestampQuery) -> TimestampLookup | RayQueueError:
+        try:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+        except RayQueueError as error:
+            return error
+        if partition.leader is None or partition.log is None:
+            return partition.not_leader_error()
+        return partial(partition.log.timestamp_for_offset, query.offset, partition.high_watermark)
 
     async def _delete_records(self, request: rpc.DeleteRecordsRequest) -> rpc.ListOffsetsResponse:
         deadline_s = self._manager.context.loop.time() + DELETE_RECORDS_TIMEOUT_S
@@ -272,6 +304,18 @@ async def _run_queries(
     results: list[Any] = []
     for start in range(0, len(queries), CONCURRENT_QUERIES):
         results += await asyncio.gather(*map(run_one, queries[start : start + CONCURRENT_QUERIES]))
+    return results
+
+
+def _find_timestamps(lookups: list[TimestampLookup | RayQueueError]) -> list[rpc.OffsetResult]:
+    results = []
+    for lookup in lookups:
+        try:
+            if isinstance(lookup, RayQueueError):
+                raise lookup.with_traceback(None)
+            results.append(rpc.OffsetResult(*(lookup() or (-1, -1))))
+        except RayQueueError as error:
+            results.append(rpc.OffsetResult(error=error.code, message=str(error)))
     return results
 
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.storage.files import FileSystem
 
 T = TypeVar("T")
@@ -83,6 +84,7 @@ class ReplicaContext:
     Attributes:
         throttle: The limit for replicas that a reassignment is adding, or None.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
+        counters: The metrics that all partitions share.
     """
 
     def __init__(
@@ -101,6 +103,7 @@ class ReplicaContext:
         self.loop = asyncio.get_running_loop()
         self.throttle: TokenBucket | None = None
         self.cached_bytes = 0
+        self.counters = ReplicationCounters()
         self.writes: Callbacks = {}
         self.sends: Callbacks = {}
         self.responses: Callbacks = {}

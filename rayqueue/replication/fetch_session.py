@@ -311,6 +311,9 @@ class ConsumerSubscription(Subscription):
         part = FetchPart(self.id, state[0], state[1], state[2])
         if batches is not None:
             part.entries, part.cost = batches.entries, batches.decompressed_size
+            traffic = partition.topic.traffic
+            traffic.records_out += batches.next_offset - batches.base_offset
+            traffic.bytes_out += len(batches.data)
         elif self.mapped:
             part.path, part.generation = partition.directory, state[3]
         return part

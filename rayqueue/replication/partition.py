@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -55,6 +56,7 @@ from rayqueue.protocol.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIME
 from rayqueue.protocol.batches import batch_header
 from rayqueue.protocol.controller import AlterPartition, Endpoint, LogEnd, Resignation, ResignReason
 from rayqueue.protocol.ipc import LogBatch
+from rayqueue.protocol.metrics import Traffic
 from rayqueue.protocol.replica import (
     GROUP_PRODUCER_BASE,
     Divergence,
@@ -95,7 +97,7 @@ FETCH_ERROR_REPORT_DELAY_S = 2.0
 
 
 class TopicMetadata(msgspec.Struct, frozen=True):
-    """The immutable properties of a topic, which its partitions share.
+    """The immutable properties and the counters of a topic, which its partitions share.
 
     Attributes:
         key_columns: The columns that compaction uses, or None if the topic has no key.
@@ -106,6 +108,7 @@ class TopicMetadata(msgspec.Struct, frozen=True):
     schema: pa.Schema
     key_columns: KeyColumns | None
     validator: LogValidator
+    traffic: Traffic = msgspec.field(default_factory=Traffic)
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -404,6 +407,10 @@ class Partition:
             except StorageError as error:
                 self._leader_append_failed(log, error)
                 return
+            traffic = self.topic.traffic
+            traffic.records_in += next_offset - old_end
+            for written in batches:
+                traffic.bytes_in += len(written.metadata) + len(written.body)
             self._stream_new_batches(leader, batches, entries, decompressed_size)
         self._advance_as_leader(leader)
         if self.high_watermark < next_offset:
@@ -914,6 +921,7 @@ class Partition:
             log = self.log
             if log is None or not self._is_usable(log):
                 return
+            started_s = time.perf_counter()
             try:
                 await self._on_disk(log.flush)
             except StorageError as error:
@@ -921,6 +929,7 @@ class Partition:
                 if not log.failed:  # The flush could not start, for example for lack of a file descriptor.
                     self._flush_timer = self._context.loop.call_later(TICK_INTERVAL_S, self._schedule_flush)
                 return
+            self._context.counters.flushes.observe(time.perf_counter() - started_s)
             self._update_durable_offset(log)
             if self.leader is not None:
                 self._advance_as_leader(self.leader)
@@ -1203,6 +1212,7 @@ class Partition:
 
     def update(self, assignment: Assignment) -> None:
         """Applies a change of the partition's metadata or of its topic's settings."""
+        self._count_changes(self.record, assignment.record)
         self.record, self._endpoints = assignment.record, assignment.endpoints
         if assignment.config != self.config:
             self.config = assignment.config
@@ -1212,6 +1222,14 @@ class Partition:
                     # The setting also protects the records that were acknowledged before it was changed.
                     self._schedule_flush()
         self._apply_metadata()
+
+    def _count_changes(self, old: PartitionRecord, new: PartitionRecord) -> None:
+        """Counts an election or a change of the ISR. Only the leader does, so that the cluster counts it once."""
+        if new.leader == self._context.broker_id and new is not old:
+            counters = self._context.counters
+            counters.elections += old.leader != new.leader
+            counters.isr_shrinks += len(set(old.isr) - set(new.isr))
+            counters.isr_expands += len(set(new.isr) - set(old.isr))
 
     def _apply_metadata(self) -> None:
         """Brings the role in line with the metadata and the health of the log. It can be called at any time."""

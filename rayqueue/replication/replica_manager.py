@@ -40,7 +40,8 @@ from rayqueue.net.framing import Buffer
 from rayqueue.protocol.batch_header import COMPRESSION_MASK
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.ipc import declared_decompressed_size
-from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.protocol.metrics import ReplicaMetrics
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, ProduceBatch
 from rayqueue.protocol.schemas import deserialize_schema
 from rayqueue.replication.context import ReplicaContext, TokenBucket
 from rayqueue.replication.controller_channel import CallController, ControllerChannel, PartitionKey
@@ -488,6 +489,24 @@ class ReplicaManager:
         """Returns one description for each partition that has a problem. Any thread may call this method."""
         partitions = list(self.partitions.values())
         return [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
+
+    def metrics(self) -> ReplicaMetrics:
+        """Returns the counters, and describes the logs that this process leads according to the metadata."""
+        broker_id, logs, log_bytes = self.context.broker_id, [], 0
+        for key, partition in self.partitions.items():
+            if (log := partition.log) is not None:
+                size = log.size_bytes
+                log_bytes += size
+                if partition.record.leader == broker_id:
+                    offsets = log.start_offset, log.end_offset, partition.high_watermark
+                    logs.append(LogDescription(*key, "", size, log.segment_count, *offsets, partition.leader_epoch))
+        led = {description.topic_id for description in logs}
+        traffic = {
+            topic_id: topic.traffic
+            for topic_id, topic in self._topics.items()
+            if topic_id in led or topic.traffic.records_in or topic.traffic.records_out
+        }
+        return ReplicaMetrics(self.context.counters, traffic, logs, log_bytes)
 
     async def close(self) -> bool:
         """Stops serving and closes all logs. Returns whether every log was flushed, so that the next start is clean."""

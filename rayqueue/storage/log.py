@@ -712,6 +712,31 @@ class Log:
                 result, start = self.with_segment(start, search)
         return result
 
+    def timestamp_for_offset(self, offset: int, limit: int) -> tuple[int, int] | None:
+        """Returns the offset and the timestamp of the first record from `offset` up to `limit`, or None.
+
+        Raises:
+            CorruptRecord: A batch that had to be read is corrupt.
+        """
+
+        def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
+            (entry,) = segment.entries(segment.find_row(start))
+            next_offset, timestamp = int(entry["last_offset"]) + 1, int(entry["max_timestamp"])
+            if not entry["record_count"]:
+                return None, next_offset
+            if not segment.sparse and entry["min_timestamp"] == timestamp:
+                return (start, timestamp), next_offset
+            offsets, timestamps = self._read_timestamps(segment, start)
+            row = int(np.searchsorted(offsets, start))
+            return ((int(offsets[row]), int(timestamps[row])) if row < len(offsets) else None), next_offset
+
+        self.check_open()
+        start, result = offset, None
+        while result is None and (start := max(start, self.start_offset)) < min(limit, self.end_offset):
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                result, start = self.with_segment(start, search)
+        return result if result is not None and result[0] < limit else None
+
     def _read_timestamps(self, segment: Segment, offset: int) -> tuple[Offsets, Offsets]:
         """Returns the offsets and the timestamps of the records in the batch that contains `offset`."""
         found = segment.read(offset, 0, segment.next_offset)

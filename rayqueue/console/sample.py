@@ -1,0 +1,191 @@
+"""The figures of a cluster at one moment. A figure that could not be determined is None, never zero."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rayqueue.client import descriptions
+from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, TopicDescription
+from rayqueue.cluster_status import ClusterStatus, TopicStatus
+from rayqueue.errors import UnknownTopicOrPartition
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.metrics import ProcessMetrics
+
+
+class Rates(NamedTuple):
+    """The traffic from producers and to consumers, per second."""
+
+    records_in: float = 0.0
+    bytes_in: float = 0.0
+    records_out: float = 0.0
+    bytes_out: float = 0.0
+
+
+def add_rates(rates: Iterable[Rates]) -> Rates:
+    """Returns the sum of rates."""
+    return Rates(*map(sum, zip(*rates, strict=True)))
+
+
+def add_known(values: Iterable[int | None]) -> int | None:
+    """Returns the sum, or None if a value is unknown."""
+    total = 0
+    for value in values:
+        if value is None:
+            return None
+        total += value
+    return total
+
+
+@dataclass(frozen=True)
+class Process:
+    """A process that should be running according to the metadata.
+
+    Attributes:
+        name: The name of its actor within the cluster, such as "broker-0/replica-1".
+        role: "coordinator", "broker", "replica" or "groups".
+        member_id: The id of the coordinator or the broker.
+        slot: The slot of a replica actor, or -1.
+        incarnation: The registered incarnation, or "" if the process has never registered.
+    """
+
+    name: str
+    role: str
+    member_id: int
+    slot: int
+    node_id: str
+    incarnation: str
+    host: str
+    port: int
+
+
+@dataclass(frozen=True)
+class BrokerSample:
+    """The figures of a broker.
+
+    Attributes:
+        rates: The traffic of its replica actors, without internal topics.
+        log_bytes: The size of all its replicas.
+        disk_free_bytes: The space that is available in the file system of its directory.
+        connections: The number of connections of clients to its processes.
+    """
+
+    description: BrokerDescription
+    rates: Rates | None
+    log_bytes: int | None
+    disk_free_bytes: int | None
+    disk_total_bytes: int | None
+    connections: int | None
+
+
+@dataclass(frozen=True)
+class TopicSample:
+    """The figures of a topic. `records` and `size` are those of `TopicDescription`.
+
+    Attributes:
+        groups: The lag in this topic of each group that consumes it.
+    """
+
+    info: TopicInfo
+    status: TopicStatus
+    records: int | None
+    size: int | None
+    rates: Rates | None
+    groups: dict[str, int | None]
+
+    @property
+    def internal(self) -> bool:
+        """Whether this is an internal topic."""
+        return self.info.name.startswith(INTERNAL_PREFIX)
+
+    @property
+    def replication_factor(self) -> int:
+        """The same as `TopicDescription.replication_factor`."""
+        partitions = self.info.partitions
+        return len(partitions[0].replicas) - len(partitions[0].adding) if partitions else 0
+
+    @property
+    def lag(self) -> int | None:
+        """The lag of the group that is furthest behind, or None if there is no group or a lag is unknown."""
+        known = [lag for lag in self.groups.values() if lag is not None]
+        return max(known, default=None) if len(known) == len(self.groups) else None
+
+
+@dataclass(frozen=True)
+class GroupSample:
+    """The figures of a consumer group. `lag` and `lag_s` are those of the description.
+
+    Attributes:
+        consume_rate: The records per second by which its committed offsets advance.
+        produce_rate: The records per second that are written to its topics.
+    """
+
+    description: GroupDescription
+    lag: int | None
+    lag_s: float | None
+    consume_rate: float | None
+    produce_rate: float | None
+
+    @property
+    def catch_up_s(self) -> float | None:
+        """The time until the lag is gone at the current rates, or None if it is unknown or the lag does not shrink."""
+        if not self.lag:
+            return None if self.lag is None else 0.0
+        if self.consume_rate is None or self.produce_rate is None or self.consume_rate <= self.produce_rate:
+            return None
+        return self.lag / (self.consume_rate - self.produce_rate)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The figures of the whole cluster.
+
+    Attributes:
+        time_ms: The time at which the processes were polled, in milliseconds since the epoch.
+        status: What `rayqueue status` shows, without the groups, the standbys and the console.
+        processes: The response of each process, or None if it did not respond.
+        topics: All topics by name, in sorted order.
+        groups: The consumer groups by id, in sorted order.
+        groups_complete: False if groups may be missing, because their coordinator did not respond.
+        rates: The traffic of the replica actors that responded, without internal topics.
+        logs: The leader's description of each partition, or the reason why there is none.
+        offline_replicas: The number of replicas on each broker that are fenced or cannot open their log.
+    """
+
+    time_ms: int
+    status: ClusterStatus
+    processes: dict[Process, ProcessMetrics | None]
+    brokers: list[BrokerSample]
+    topics: dict[str, TopicSample]
+    groups: dict[str, GroupSample]
+    groups_complete: bool
+    rates: Rates | None
+    logs: descriptions.Logs
+    offline_replicas: dict[int, int]
+
+    @property
+    def health(self) -> str:
+        """The first line of `rayqueue status`."""
+        return self.status.headline
+
+    @property
+    def lag(self) -> int | None:
+        """The total lag of all groups."""
+        return add_known(group.lag for group in self.groups.values()) if self.groups_complete else None
+
+    @property
+    def lag_s(self) -> float | None:
+        """The largest lag of any group, in seconds."""
+        known = [group.lag_s for group in self.groups.values() if group.lag_s is not None]
+        return max(known, default=0.0) if self.groups_complete and len(known) == len(self.groups) else None
+
+    def describe_topic(self, name: str) -> TopicDescription:
+        """Returns what `AdminClient.describe_topic` returns, except for the paths of the logs.
+
+        Raises:
+            UnknownTopicOrPartition: The topic does not exist.
+        """
+        if name not in self.topics:
+            raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
+        return descriptions.describe_topic(self.topics[name].info, self.logs)

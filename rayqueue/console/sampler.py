@@ -1,0 +1,525 @@
+"""Polls the metrics of all processes, and combines them with the metadata into samples.
+
+The sampler takes a sample periodically and shortly after every change of the metadata. A process that does not respond
+costs only its own figures. The figures that the command line also shows are computed by the same functions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from aiohttp import web
+from msgspec.structs import astuple
+
+from rayqueue.actors.actor import wall_ms
+from rayqueue.actors.options import broker_name, coordinator_name, group_coordinator_name, replica_name
+from rayqueue.client import descriptions
+from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
+from rayqueue.cluster_status import (
+    ClusterStatus,
+    ProcessStatus,
+    TopicStatus,
+    drain_problems,
+    partition_problems,
+    process_problems,
+    topic_status,
+)
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.console.context import CONTEXT, ConsoleContext
+from rayqueue.console.history import History
+from rayqueue.console.sample import (
+    BrokerSample,
+    GroupSample,
+    Process,
+    Rates,
+    Sample,
+    TopicSample,
+    add_known,
+    add_rates,
+)
+from rayqueue.console.timeline import Timeline
+from rayqueue.coordination.metadata import (
+    BrokerRecord,
+    ClusterState,
+    CoordinatorRecord,
+    GroupActorRecord,
+    ProducerIdsRecord,
+    Record,
+    ReplicaActorRecord,
+    describe_cluster,
+)
+from rayqueue.errors import BrokerNotAvailable, RayQueueError
+from rayqueue.net.addresses import format_address, format_addresses
+from rayqueue.net.connection import ClientConnection
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.protocol.controller import MetadataRequest, TopicInfo
+from rayqueue.protocol.groups import DescribeGroupResponse
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.metrics import METRICS, ControllerMetrics, ProcessMetrics, Traffic
+from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Responses = dict[Process, ProcessMetrics | None]
+_Registration = CoordinatorRecord | BrokerRecord | ReplicaActorRecord | GroupActorRecord
+
+# The pause between samples is the CPU time of the last sample times `PAUSE_FACTOR`, within these bounds.
+MIN_PAUSE_S = 2.0
+MAX_PAUSE_S = 4.0
+PAUSE_FACTOR = 50
+# After a change of the metadata, the sampler waits at least this long for the related changes.
+SETTLE_S = 0.1
+SETTLE_FACTOR = 4
+MAX_AGE_S = 5.0
+CALL_TIMEOUT_S = 1.0
+
+TRAFFIC_WINDOW_S = 5.0
+GROUP_WINDOW_S = 30.0  # Several times the usual interval between commits.
+# A window takes a new point only after this time, and a rate needs two points that are this far apart.
+MIN_STEP_S = 1.0
+
+
+class Sampler:
+    """Takes the samples, and keeps the latest one, the history and the timeline. Only the console's loop may use it."""
+
+    def __init__(self, context: ConsoleContext) -> None:
+        self.history = History()
+        self.timeline = Timeline()
+        self._context = context
+        self._latest: Sample | None = None
+        self._latest_started_s = 0.0
+        self._version = 0
+        self._published = asyncio.Event()
+        self._wanted = asyncio.Event()
+        self._view: MetadataView | None = None
+        self._connections: dict[Process, ClientConnection] = {}
+        self._timestamps: dict[RecordKey, int] = {}
+        self._traffic = TrafficMeter()
+        self._progress = ProgressMeter()
+
+    async def sample(self, max_age_s: float = MAX_AGE_S) -> Sample:
+        """Returns the latest sample, or waits for a new one if that was started more than `max_age_s` ago.
+
+        Raises:
+            BrokerNotAvailable: The console has not received the metadata yet.
+        """
+        if not self._context.ready.is_set():
+            raise BrokerNotAvailable("The console has not received the metadata from a coordinator yet. Retry later.")
+        oldest_s = time.monotonic() - max_age_s
+        while self._latest is None or self._latest_started_s < oldest_s:
+            self._wanted.set()
+            await self._published.wait()
+        return self._latest
+
+    async def wait(self, version: int) -> int:
+        """Waits for a sample or an event that is newer than `version`, and returns the new version. Start with -1."""
+        while self._version <= version:
+            await self._published.wait()
+        return self._version
+
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        """Records the events in a change of the metadata, and requests a new sample."""
+        if is_snapshot or not all(isinstance(record, ProducerIdsRecord) for record in records):
+            self.timeline.on_metadata(state, records, is_snapshot, wall_ms())
+            self._view = None
+            self._wanted.set()
+
+    async def run(self) -> None:
+        """Takes samples until it is cancelled."""
+        await self._context.ready.wait()
+        try:
+            while True:
+                self._wanted.clear()
+                if self.timeline.flush():
+                    self._publish()  # The events do not wait for a process that hangs.
+                started_s, cpu_s = time.monotonic(), time.thread_time()
+                self._latest, self._latest_started_s = await self._take_sample(), started_s
+                self.history.add(self._latest)
+                self.timeline.on_sample(self._latest)
+                self._publish()
+                cpu_s = time.thread_time() - cpu_s
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(max(MIN_PAUSE_S, cpu_s * PAUSE_FACTOR), MAX_PAUSE_S)):
+                        await self._wanted.wait()
+                        await asyncio.sleep(min(max(SETTLE_S, cpu_s * SETTLE_FACTOR), CALL_TIMEOUT_S))
+        finally:
+            self._close_connections(keep=())
+
+    def _publish(self) -> None:
+        self._version += 1
+        published, self._published = self._published, asyncio.Event()
+        published.set()
+
+    # Polling
+
+    async def _take_sample(self) -> Sample:
+        view = self._view = self._view or MetadataView(self._context)
+        self._close_connections(keep=view.processes)
+        time_ms = wall_ms()
+        polled = await asyncio.gather(*map(self._poll, view.processes))
+        responses = dict(zip(view.processes, polled, strict=True))
+        logs = view.logs(responses)
+        found, is_complete = view.groups(responses)
+        consumed = [(group, descriptions.group_topics(group, view.topics, view.topics_by_id)) for group in found]
+        await self._update_timestamps(view, (descriptions.first_unconsumed(*one, logs) for one in consumed))
+        described = [descriptions.describe_group(*one, logs, self._timestamps, time_ms) for one in consumed]
+        groups = self._progress.measure(described, time.monotonic())
+
+        status = view.status(responses)
+        rates = self._traffic.rates(responses)
+        internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
+        totals = {
+            process: add_rates(one for topic_id, one in by_topic.items() if topic_id not in internal)
+            for process, by_topic in rates.items()
+        }
+        return Sample(
+            time_ms=time_ms,
+            status=status,
+            processes=responses,
+            brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
+            topics=_topic_samples(view, status, logs, rates.values(), described),
+            groups=groups,
+            groups_complete=is_complete,
+            rates=add_rates(totals.values()) if totals else None,
+            logs=logs,
+            offline_replicas=view.offline_replicas,
+        )
+
+    async def _poll(self, process: Process) -> ProcessMetrics | None:
+        metrics = await self._call(process, METRICS, Empty())
+        if metrics is not None and metrics.replica is not None:
+            self._traffic.add(process, metrics.replica.traffic, time.monotonic())
+        return metrics
+
+    async def _update_timestamps(
+        self, view: MetadataView, unconsumed: Iterable[Mapping[tuple[str, int], RecordKey]]
+    ) -> None:
+        """Looks up the timestamps of the first unconsumed records. Those of the previous sample remain valid."""
+        keys = {key for of_group in unconsumed for key in of_group.values()}
+        self._timestamps = {key: at for key, at in self._timestamps.items() if key in keys and at >= 0}
+        missing: defaultdict[Process, list[RecordKey]] = defaultdict(list)
+        for key in keys - self._timestamps.keys():
+            missing[view.leaders[key[0], key[1]]].append(key)
+
+        async def look_up(leader: Process, wanted: list[RecordKey]) -> None:
+            for start in range(0, len(wanted), MAX_SHORT_LIST):
+                batch = wanted[start : start + MAX_SHORT_LIST]
+                request = FindTimestampsRequest([TimestampQuery(*key) for key in batch])
+                if (response := await self._call(leader, FIND_TIMESTAMPS, request)) is None:
+                    return
+                results = zip(batch, response.results, strict=True)
+                self._timestamps.update((key, result.timestamp) for key, result in results if not result.error)
+
+        await asyncio.gather(*(look_up(leader, wanted) for leader, wanted in missing.items()))
+
+    async def _call(self, process: Process, api: Api[Request, Response], request: Request) -> Response | None:
+        """Sends a request to a process, and returns None if that fails."""
+        if not process.incarnation:
+            return None
+        connection = self._connections.get(process)
+        try:
+            if connection is None or connection.closed:
+                connection = self._connections[process] = await self._context.connector.connect(
+                    process.host, process.port, CALL_TIMEOUT_S, incarnation=process.incarnation
+                )
+            return await connection.call(api, request, CALL_TIMEOUT_S)
+        except RayQueueError as error:
+            log.debug("Failed to send the %s request to %s: %s", api.name, process.name, error)
+            if connection is not None:
+                connection.close()  # Requests must not pile up in a process that hangs.
+            return None
+
+    def _close_connections(self, keep: Iterable[Process]) -> None:
+        for process in self._connections.keys() - keep:
+            self._connections.pop(process).close()
+
+
+class MetadataView:
+    """What the samples need from one version of the metadata. Unlike the metadata, it never changes.
+
+    Attributes:
+        processes: The processes that should be running, in the order of `rayqueue status`.
+        topics: The topics by name, in sorted order.
+        leaders: The replica actor that leads each partition, by topic id and partition.
+    """
+
+    def __init__(self, context: ConsoleContext) -> None:
+        state, self._options = context.state, context.options
+        self._metadata = describe_cluster(state, MetadataRequest(None), context.metadata_index, ("", 0), -1)
+        self.processes = _expected_processes(state)
+        self.brokers = descriptions.describe_cluster(self._metadata).brokers
+        self.topics = {topic.name: topic for topic in self._metadata.topics}
+        self.topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
+        by_incarnation = {process.incarnation: process for process in self.processes if process.incarnation}
+        self.leaders = {
+            (topic.topic_id, info.partition): by_incarnation[info.incarnation]
+            for topic in self._metadata.topics
+            for info in topic.partitions
+            if info.incarnation in by_incarnation
+        }
+        offline = Counter(
+            broker_id
+            for _, one in state.partitions()
+            for broker_id in one.replicas
+            if not state.is_online(one, broker_id)
+        )
+        self.offline_replicas = {broker.broker_id: offline[broker.broker_id] for broker in self.brokers}
+        # The result for the latest set of running processes, which rarely changes.
+        self._topic_statuses: tuple[set[str], list[TopicStatus], list[str]] | None = None
+
+    def logs(self, responses: Responses) -> descriptions.Logs:
+        """Returns the leader's description of each partition, or the reason why there is none."""
+        found = {
+            key: description
+            for process, metrics in responses.items()
+            if metrics is not None and metrics.replica is not None
+            for description in metrics.replica.logs
+            if self.leaders.get(key := (description.topic_id, description.partition)) is process
+        }
+        return {
+            (topic.name, info.partition): found.get((topic.topic_id, info.partition))
+            or ("The partition has no leader." if info.leader < 0 else "The leader did not respond.")
+            for topic in self.topics.values()
+            for info in topic.partitions
+        }
+
+    def groups(self, responses: Responses) -> tuple[list[DescribeGroupResponse], bool]:
+        """Returns the groups in sorted order, and whether all shards have responded."""
+        shards = self.topics[GROUPS_TOPIC].partitions if GROUPS_TOPIC in self.topics else []
+        found = {
+            number: groups
+            for process, metrics in responses.items()
+            for number, groups in (metrics.shards.items() if metrics else ())
+            if number < len(shards) and shards[number].leader == process.member_id
+        }
+        groups = sorted((group for groups in found.values() for group in groups), key=lambda group: group.group_id)
+        return groups, len(found) == len(shards)
+
+    def status(self, responses: Responses) -> ClusterStatus:
+        """Returns what `rayqueue status` shows. It uses the responses and the sessions instead of asking Ray."""
+        controllers = [metrics.controller for metrics in responses.values() if metrics and metrics.controller]
+        controller = max(controllers, key=lambda one: one.epoch, default=None)
+        drains = {one.broker_id: one.drain.value for one in self._metadata.brokers if one.drain}
+        processes = {
+            process: _process_status(process, metrics, controller, drains) for process, metrics in responses.items()
+        }
+        by_actor = {f"{self._options.name}/{process.name}": one for process, one in processes.items()}
+        problems = process_problems(by_actor, {process.node_id for process in processes})
+        if controller is None:
+            problems.insert(0, "No active coordinator is responding, so the topics and leaders may be outdated.")
+        serving = {
+            process.incarnation
+            for process, one in processes.items()
+            if one.state == "running" and (controller is None or process.incarnation in controller.sessions)
+        }
+        status = ClusterStatus(
+            name=self._options.name,
+            cluster_id=self._metadata.cluster_id,
+            bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in self.brokers]),
+            needs_token=self._options.token is not None,
+            data_dir=self._options.data_dir,
+            coordinator_epoch=controller.epoch if controller else -1,
+            metadata_index=self._metadata.index,
+            processes=list(processes.values()),
+            voters=controller.voters if controller else [],
+        )
+        if self._topic_statuses is None or self._topic_statuses[0] != serving:
+            status = dataclasses.replace(status, topics=[topic_status(one, serving) for one in self.topics.values()])
+            self._topic_statuses = serving, status.topics, drain_problems(status) + partition_problems(status)
+        _, topics, topic_problems = self._topic_statuses
+        problems += (controller.problems if controller else []) + topic_problems
+        return dataclasses.replace(status, topics=topics, problems=problems)
+
+
+def _expected_processes(state: ClusterState) -> list[Process]:
+    processes = []
+
+    def add(actor: str, role: str, member_id: int, slot: int, node_id: str, record: _Registration | None) -> None:
+        address = (record.incarnation, record.host, record.port) if record else ("", "", 0)
+        processes.append(Process(actor.removeprefix("/"), role, member_id, slot, node_id, *address))
+
+    for number, coordinator in sorted(state.coordinators.items()):
+        if number not in state.retiring:
+            add(coordinator_name("", number), "coordinator", number, -1, coordinator.node_id, coordinator)
+    group_brokers = state.group_brokers()
+    for broker in state.brokers_in_use():
+        number, node_id = broker.broker_id, broker.node_id
+        add(broker_name("", number), "broker", number, -1, node_id, broker)
+        for slot in range(broker.pool_size):
+            add(
+                replica_name("", number, slot),
+                "replica",
+                number,
+                slot,
+                node_id,
+                state.replica_actors.get((number, slot)),
+            )
+        if number in group_brokers:
+            add(group_coordinator_name("", number), "groups", number, -1, node_id, state.group_actors.get(number))
+    return processes
+
+
+def _process_status(
+    process: Process, metrics: ProcessMetrics | None, controller: ControllerMetrics | None, drains: dict[int, str]
+) -> ProcessStatus:
+    if metrics is not None:
+        state, problem = metrics.state, metrics.problem
+    elif controller is not None and process.incarnation in controller.sessions:
+        state, problem = "running", ""  # It is only slow, because it still sends heartbeats.
+    else:
+        state, problem = ("gone", "the process is not responding") if process.incarnation else ("starting", "")
+    is_coordinator = process.role == "coordinator"
+    return ProcessStatus(
+        role=process.role,
+        broker_id=-1 if is_coordinator else process.member_id,
+        slot=process.slot,
+        state=state,
+        problem=problem,
+        endpoint=format_address(process.host, process.port) if process.port else "",
+        pid=metrics.pid if metrics else 0,
+        node_id=process.node_id,
+        data_dir=metrics.directory if metrics else "",
+        log_file=metrics.log_file if metrics else "",
+        started_ms=metrics.started_ms if metrics else 0,
+        coordinator_id=process.member_id if is_coordinator else -1,
+        standing=metrics.quorum_role if metrics else "",
+        drain=drains.get(process.member_id, "") if process.role == "broker" else "",
+        kafka_node_id=apis.node_id(process.member_id, process.slot) if process.role == "replica" else apis.NO_NODE,
+    )
+
+
+def _broker_sample(broker: BrokerDescription, responses: Responses, rates: dict[Process, Rates]) -> BrokerSample:
+    own = {p: one for p, one in responses.items() if p.role != "coordinator" and p.member_id == broker.broker_id}
+    responded = [metrics for metrics in own.values() if metrics is not None]
+    replicas = [metrics.replica if metrics else None for process, metrics in own.items() if process.role == "replica"]
+    disk = next((metrics.disk for metrics in responded if metrics.disk), None)
+    known_rates = [rates[process] for process in own if process in rates]
+    return BrokerSample(
+        description=broker,
+        rates=add_rates(known_rates) if known_rates else None,
+        log_bytes=add_known(replica.log_bytes if replica else None for replica in replicas),
+        disk_free_bytes=disk.free_bytes if disk else None,
+        disk_total_bytes=disk.total_bytes if disk else None,
+        connections=sum(m.connections["native"] + m.connections["kafka"] for m in responded) if responded else None,
+    )
+
+
+def _topic_samples(
+    view: MetadataView,
+    status: ClusterStatus,
+    logs: descriptions.Logs,
+    rates: Iterable[dict[bytes, Rates]],
+    groups: list[GroupDescription],
+) -> dict[str, TopicSample]:
+    topic_rates: defaultdict[bytes, list[Rates]] = defaultdict(list)
+    for by_topic in rates:
+        for topic_id, one in by_topic.items():
+            topic_rates[topic_id].append(one)
+    lags: defaultdict[str, defaultdict[str, list[int | None]]] = defaultdict(lambda: defaultdict(list))
+    for group in groups:
+        for offset in group.offsets:
+            lags[offset.topic][group.group].append(offset.lag)
+
+    def sample(topic: TopicInfo, status: TopicStatus) -> TopicSample:
+        found = [
+            one for info in topic.partitions if isinstance(one := logs[topic.name, info.partition], LogDescription)
+        ]
+        is_complete = len(found) == len(topic.partitions)
+        return TopicSample(
+            info=topic,
+            status=status,
+            records=sum(one.high_watermark - one.log_start for one in found) if is_complete else None,
+            size=sum(one.size for one in found) if is_complete else None,
+            rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,
+            groups={group: add_known(values) for group, values in lags.get(topic.name, {}).items()},
+        )
+
+    return {one.name: sample(view.topics[one.name], one) for one in status.topics}
+
+
+# Rates
+
+
+def _slide(window: deque[tuple[float, T]], now_s: float, value: T, duration_s: float) -> tuple[float, T] | None:
+    """Adds a point to a window. Returns the age and the value of the oldest point, or None if that is too recent."""
+    if not window or now_s - window[-1][0] >= MIN_STEP_S:
+        window.append((now_s, value))
+    while len(window) > 1 and now_s - window[1][0] >= duration_s:
+        window.popleft()
+    return (now_s - window[0][0], window[0][1]) if now_s - window[0][0] >= MIN_STEP_S else None
+
+
+class TrafficMeter:
+    """Derives rates from the counters of the replica actors.
+
+    A restarted actor is another `Process`, so its counters are never compared with those of its predecessor.
+    """
+
+    def __init__(self) -> None:
+        self._windows: defaultdict[Process, deque[tuple[float, dict[bytes, Traffic]]]] = defaultdict(deque)
+        self._rates: dict[Process, dict[bytes, Rates]] = {}
+
+    def add(self, process: Process, traffic: dict[bytes, Traffic], now_s: float) -> None:
+        """Records the counters of a process."""
+        if (oldest := _slide(self._windows[process], now_s, traffic, TRAFFIC_WINDOW_S)) is None:
+            return
+        age_s, before = oldest
+        idle, zero = Rates(), Traffic()
+        rates = self._rates[process] = {}
+        for topic_id, new in traffic.items():
+            old = before.get(topic_id, zero)
+            pairs = zip(astuple(new), astuple(old), strict=True)
+            rates[topic_id] = idle if new == old else Rates(*((after - earlier) / age_s for after, earlier in pairs))
+
+    def rates(self, responses: Responses) -> dict[Process, dict[bytes, Rates]]:
+        """Returns the rates by topic id of the processes that have responded, and forgets the replaced processes."""
+        for process in self._windows.keys() - responses.keys():
+            del self._windows[process]
+        self._rates = {process: rates for process, rates in self._rates.items() if responses.get(process) is not None}
+        return dict(self._rates)
+
+
+class ProgressMeter:
+    """Derives the rates at which the committed offsets of groups and the ends of their partitions advance."""
+
+    def __init__(self) -> None:
+        # Each point has the number of partitions, the sum of their ends, and the sum of the group's positions.
+        self._windows: dict[str, deque[tuple[float, tuple[int, int, int]]]] = {}
+
+    def measure(self, groups: list[GroupDescription], now_s: float) -> dict[str, GroupSample]:
+        """Records the offsets of all groups, and returns their samples."""
+        self._windows = {group.group: self._windows.get(group.group, deque()) for group in groups}
+        return {group.group: self._measure(group, now_s) for group in groups}
+
+    def _measure(self, group: GroupDescription, now_s: float) -> GroupSample:
+        window, lag = self._windows[group.group], group.lag
+        if lag is not None:
+            end = sum(offset.end or 0 for offset in group.offsets)
+            point = len(group.offsets), end, end - lag
+            if window and (window[-1][1][0] != point[0] or window[-1][1][1] > end or window[-1][1][2] > end - lag):
+                window.clear()  # The group has other partitions, or its offsets were reset.
+            if (oldest := _slide(window, now_s, point, GROUP_WINDOW_S)) is not None:
+                age_s, (_, old_end, old_position) = oldest
+                return GroupSample(group, lag, group.lag_s, (end - lag - old_position) / age_s, (end - old_end) / age_s)
+        return GroupSample(group, lag, group.lag_s, None, None)
+
+
+SAMPLER = web.AppKey("sampler", Sampler)
+
+
+def setup(app: web.Application) -> None:
+    """Starts the application's sampler."""
+    context = app[CONTEXT]
+    sampler = app[SAMPLER] = Sampler(context)
+    context.metadata_listeners.append(sampler.on_metadata)
+    context.spawn(sampler.run())

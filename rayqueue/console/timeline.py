@@ -1,0 +1,251 @@
+"""The recent events of a cluster, as sentences. It starts empty whenever the console starts.
+
+Changes of partitions and processes come from the metadata log, and rebalances from comparing successive samples. The
+same change to many partitions becomes one event.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from rayqueue.client.descriptions import INTERNAL_PREFIX, GroupDescription, GroupMember
+from rayqueue.console.sample import Sample
+from rayqueue.coordination.metadata import (
+    NO_LEADER,
+    ClusterState,
+    PartitionRecord,
+    Record,
+    RemoveTopicRecord,
+    TopicRecord,
+)
+from rayqueue.protocol.controller import DrainReason
+
+MAX_EVENTS = 500
+MAX_NAMES = 3  # A message lists this many partitions, topics or members, and counts the others.
+MAX_NAME_CHARACTERS = 80
+MAX_REBALANCES_PER_SAMPLE = 10
+
+_DRAINS = {
+    DrainReason.REMOVAL: ("info", "Broker {} is being removed."),
+    DrainReason.NODE_DRAIN: ("info", "Broker {} is leaving, because its node is being drained."),
+    DrainReason.NODE_LOSS: ("error", "Broker {} is being replaced, because its node was lost."),
+    None: ("info", "Broker {} is in service again."),
+}
+
+
+@dataclass(frozen=True)
+class Event:
+    """An entry of the timeline.
+
+    Attributes:
+        id: A number that increases with each event, from 1.
+        kind: "election", "isr", "broker", "rebalance", "topic" or "coordinator".
+        severity: "info", "warning" or "error".
+        message: One or two sentences. They contain names that clients have chosen.
+        topic: The topic that the event concerns, if it is only one.
+        group: The group that the event concerns, if it is only one.
+    """
+
+    id: int
+    time_ms: int
+    kind: str
+    severity: str
+    message: str
+    topic: str | None = None
+    group: str | None = None
+
+
+@dataclass(frozen=True)
+class _Change:
+    """The kind and the severity of an event, and its message with `{}` in the place of the subjects."""
+
+    kind: str
+    severity: str
+    template: str
+
+
+# A topic, and one of its partitions or None.
+_Subject = tuple[str, int | None]
+
+
+class Timeline:
+    """Collects the events. Changes of the metadata are held back until `flush`, so that they can be combined."""
+
+    def __init__(self) -> None:
+        self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self._ids = itertools.count(1)
+        self._pending: dict[_Change, tuple[int, list[_Subject]]] = {}
+        # The previous state.
+        self._has_metadata = False
+        self._topics: dict[bytes, tuple[str, list[PartitionRecord]]] = {}
+        self._processes: dict[str, tuple[str, bool]] = {}  # The incarnation and whether it is fenced, by description.
+        self._drains: dict[int, DrainReason | None] = {}
+        self._groups: dict[str, GroupDescription] | None = None
+        self._coordinator: tuple[int, int] | None = None  # The id and the epoch, or -1 for both.
+
+    def events(self, after: int = 0) -> list[Event]:
+        """Returns the events whose id is above `after`, oldest first."""
+        return [event for event in self._events if event.id > after]
+
+    def _add(
+        self, time_ms: int, kind: str, severity: str, message: str, topic: str | None = None, group: str | None = None
+    ) -> None:
+        self._events.append(Event(next(self._ids), time_ms, kind, severity, message, topic, group))
+
+    # Changes of the metadata
+
+    def on_metadata(self, state: ClusterState, records: Sequence[Record], is_snapshot: bool, time_ms: int) -> None:
+        """Compares the metadata with its previous state."""
+        if is_snapshot:
+            topic_ids: Iterable[bytes] = {*self._topics, *state.topics_by_id}
+        else:
+            types = (TopicRecord, PartitionRecord, RemoveTopicRecord)
+            topic_ids = dict.fromkeys(record.topic_id for record in records if isinstance(record, types))
+        changes: list[tuple[_Change, _Subject | None]] = [(one, None) for one in self._compare_processes(state)]
+        for topic_id in topic_ids:
+            changes += self._compare_topic(state, topic_id)
+        for change, subject in changes if self._has_metadata else ():
+            subjects = self._pending.setdefault(change, (time_ms, []))[1]
+            if subject is not None:
+                subjects.append(subject)
+        self._has_metadata = True
+
+    def flush(self) -> bool:
+        """Turns the changes since the previous call into events, and returns whether there were any."""
+        pending, self._pending = self._pending, {}
+        for change, (time_ms, subjects) in pending.items():
+            # The user's own topics are named first.
+            unique = sorted(set(subjects), key=lambda subject: (subject[0].startswith(INTERNAL_PREFIX), subject))
+            names = _enumerate([topic if number is None else f"{topic}-{number}" for topic, number in unique])
+            noun = ("topic" if change.kind == "topic" else "partition") + ("s" if len(unique) > 1 else "")
+            message = change.template.format(f"{noun} {names}")
+            topics = {topic for topic, _ in unique}
+            topic = topics.pop() if len(topics) == 1 else None
+            self._add(time_ms, change.kind, change.severity, message[0].upper() + message[1:], topic)
+        return bool(pending)
+
+    def _compare_processes(self, state: ClusterState) -> Iterable[_Change]:
+        processes = {
+            f"Broker {broker_id}": (broker.incarnation, broker_id in state.fenced_brokers)
+            for broker_id, broker in state.brokers.items()
+        } | {
+            f"Replica actor {slot} of broker {broker_id}": (actor.incarnation, (broker_id, slot) in state.fenced_actors)
+            for (broker_id, slot), actor in state.replica_actors.items()
+        }
+        for name, (incarnation, fenced) in processes.items():
+            old_incarnation, was_fenced = self._processes.get(name, ("", False))
+            if old_incarnation != incarnation and (old_incarnation or name.startswith("Broker")):
+                yield _Change("broker", "info", f"{name} {'restarted' if old_incarnation else 'joined the cluster'}.")
+            elif was_fenced and not fenced:
+                yield _Change("broker", "info", f"{name} is responding again.")
+            if fenced and not (was_fenced and old_incarnation == incarnation):
+                yield _Change("broker", "warning", f"{name} stopped responding and was fenced.")
+        drains = {broker_id: state.drain_reason(broker_id) for broker_id in state.brokers}
+        for broker_id, reason in drains.items():
+            if reason != self._drains.get(broker_id):
+                severity, message = _DRAINS[reason]
+                yield _Change("broker", severity, message.format(broker_id))
+        self._processes, self._drains = processes, drains
+
+    def _compare_topic(self, state: ClusterState, topic_id: bytes) -> Iterable[tuple[_Change, _Subject]]:
+        name, old_partitions = self._topics.pop(topic_id, ("", []))
+        topic = state.topics_by_id.get(topic_id)
+        if topic is None:
+            if name:
+                yield _Change("topic", "info", "Deleted {}."), (name, None)
+            return
+        self._topics[topic_id] = topic.name, list(topic.partitions)
+        if not name:
+            yield _Change("topic", "info", "Created {}."), (topic.name, None)
+        elif len(topic.partitions) > len(old_partitions):
+            yield _Change("topic", "info", "Added partitions to {}."), (name, None)
+        for old, new in zip(old_partitions, topic.partitions, strict=False):
+            if old is not new:
+                for change in _compare_partition(old, new):
+                    yield change, (name, new.partition)
+
+    # Changes between samples
+
+    def on_sample(self, sample: Sample) -> None:
+        """Compares the active coordinator and the groups with those of the previous sample."""
+        active = [process.coordinator_id for process in sample.status.processes if process.standing == "active"]
+        coordinator = (active[0], sample.status.coordinator_epoch) if active else (-1, -1)
+        if self._coordinator not in (None, coordinator):
+            if active:
+                self._add(sample.time_ms, "coordinator", "info", f"Coordinator {active[0]} is the active coordinator.")
+            else:
+                self._add(sample.time_ms, "coordinator", "error", "No active coordinator responded.")
+        self._coordinator = coordinator
+
+        groups = {group_id: group.description for group_id, group in sample.groups.items()}
+        previous = groups if self._groups is None else self._groups
+        messages = {key: text for key, new in groups.items() if (text := _describe_rebalance(previous.get(key), new))}
+        if len(messages) > MAX_REBALANCES_PER_SAMPLE:
+            self._add(sample.time_ms, "rebalance", "info", f"Groups {_enumerate(list(messages))} rebalanced.")
+        else:
+            for group_id, message in messages.items():
+                self._add(sample.time_ms, "rebalance", "info", message, group=group_id)
+        if sample.groups_complete:
+            self._groups = groups
+        elif self._groups is not None:
+            self._groups |= groups
+
+
+def _compare_partition(old: PartitionRecord, new: PartitionRecord) -> Iterable[_Change]:
+    if new.unclean_epoch > old.unclean_epoch:
+        message = f"Broker {new.leader} became the leader of {{}} in an unclean election. Records may have been lost."
+        yield _Change("election", "error", message)
+    elif new.leader == NO_LEADER != old.leader:
+        yield _Change("election", "error", f"No replica could take over {{}} from broker {old.leader}.")
+    elif old.leader == NO_LEADER != new.leader:
+        yield _Change("election", "info", f"Broker {new.leader} became the leader of {{}}.")
+    elif new.leader != old.leader:
+        severity = "info" if old.leader in new.isr or old.leader not in new.replicas else "warning"
+        yield _Change(
+            "election", severity, f"Broker {new.leader} took over from broker {old.leader} as the leader of {{}}."
+        )
+    for broker_id in sorted(set(old.isr) - set(new.isr)):
+        if broker_id in new.replicas:
+            yield _Change("isr", "warning", f"Broker {broker_id} left the in-sync replicas of {{}}.")
+        else:
+            yield _Change("isr", "info", f"A reassignment removed broker {broker_id} from {{}}.")
+    for broker_id in sorted(set(new.isr) - set(old.isr)):
+        yield _Change("isr", "info", f"Broker {broker_id} joined the in-sync replicas of {{}}.")
+    for broker_id in sorted(set(new.suspect) - set(old.suspect)):
+        yield _Change("isr", "error", f"Broker {broker_id} found corrupt or missing data in {{}}.")
+
+
+def _describe_rebalance(old: GroupDescription | None, new: GroupDescription) -> str:
+    """Describes how the members of a group or their target assignments have changed, or returns ""."""
+    before = {member.member_id: member for member in old.members} if old else {}
+    after = {member.member_id: member for member in new.members}
+    causes = []
+    if joined := [_member_name(member) for key, member in after.items() if key not in before]:
+        causes.append(f"{_enumerate(joined)} joined")
+    if left := [_member_name(member) for key, member in before.items() if key not in after]:
+        causes.append(f"{_enumerate(left)} left")
+    name = _enumerate([new.group])
+    if causes:
+        count = f"{len(after) or 'no'} member{'' if len(after) == 1 else 's'}"
+        return f"Group {name} rebalanced after {' and '.join(causes)}. It has {count}."
+    # A rebalance that was in progress in the previous sample has already been reported.
+    if old is not None and old.state == "Stable" and any(before[key].target != after[key].target for key in after):
+        return f"Group {name} rebalanced its partitions."
+    return ""
+
+
+def _member_name(member: GroupMember) -> str:
+    return member.instance_id or member.client_id or member.member_id
+
+
+def _enumerate(names: list[str]) -> str:
+    """Formats names as in "a, b and c" or "a, b, c and 7 more"."""
+    shown = [
+        name if len(name) <= MAX_NAME_CHARACTERS else f"{name[:MAX_NAME_CHARACTERS]}…" for name in names[:MAX_NAMES]
+    ]
+    if len(names) > MAX_NAMES:
+        shown.append(f"{len(names) - MAX_NAMES:,} more")
+    return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)

@@ -1,0 +1,129 @@
+"""The RPC that returns the metrics of one process, and the counters that it reports.
+
+A process counts in these structs directly. Every counter starts at zero with each incarnation.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+import msgspec
+
+from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.groups import DescribeGroupResponse
+from rayqueue.protocol.replica import LogDescription
+
+# The inclusive upper bounds of the buckets of every histogram, in seconds.
+BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+
+
+class Histogram(msgspec.Struct, array_like=True):
+    """A distribution of durations.
+
+    Attributes:
+        counts: The number of durations in each bucket. The last element counts those above all `BUCKETS_S`.
+        sum_s: The sum of all durations.
+    """
+
+    counts: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BUCKETS_S) + 1))
+    sum_s: float = 0.0
+
+    def observe(self, duration_s: float) -> None:
+        """Counts one duration."""
+        self.counts[bisect_left(BUCKETS_S, duration_s)] += 1
+        self.sum_s += duration_s
+
+
+class Traffic(msgspec.Struct, array_like=True, gc=False):
+    """The records and bytes that a replica actor has received from producers and served to consumers for one topic."""
+
+    records_in: int = 0
+    bytes_in: int = 0
+    records_out: int = 0
+    bytes_out: int = 0
+
+
+class ReplicationCounters(msgspec.Struct, array_like=True):
+    """The counters of a replica actor that do not belong to a topic.
+
+    Attributes:
+        elections: The number of times that it took over the leadership of a partition.
+        isr_shrinks: The number of replicas that left the ISR of a partition that it leads.
+        isr_expands: The number of replicas that joined such an ISR.
+        flushes: The durations of the fsyncs of its logs.
+    """
+
+    elections: int = 0
+    isr_shrinks: int = 0
+    isr_expands: int = 0
+    flushes: Histogram = msgspec.field(default_factory=Histogram)
+
+
+class ReplicaMetrics(msgspec.Struct, array_like=True):
+    """The metrics of a replica actor.
+
+    Attributes:
+        traffic: The traffic by topic id. A topic is missing if the actor leads none of it and has had no traffic.
+        logs: The logs that it leads, without their paths.
+        log_bytes: The size of all its logs, including those that it follows.
+    """
+
+    counters: ReplicationCounters
+    traffic: dict[bytes, Traffic]
+    logs: list[LogDescription]
+    log_bytes: int
+
+
+class DiskMetrics(msgspec.Struct, array_like=True):
+    """The file system of a broker's directory, and the number of quarantined logs in that directory."""
+
+    total_bytes: int
+    free_bytes: int
+    quarantined: int
+
+
+class ControllerMetrics(msgspec.Struct, array_like=True):
+    """What only the active coordinator knows.
+
+    Attributes:
+        sessions: The incarnations that have a session.
+        problems: The problems of the placement and of the quorum, as `rayqueue status` shows them.
+        voters: The ids of the coordinators that vote.
+    """
+
+    epoch: int
+    sessions: set[str]
+    problems: list[str]
+    voters: list[int]
+
+
+class ProcessMetrics(msgspec.Struct, array_like=True):
+    """The metrics of one process. The first attributes are those of `ProcessReport`.
+
+    Attributes:
+        loop_delay: The delays of a periodic timer on the event loop.
+        connections: The number of open connections by kind: "native", "kafka" or "member".
+        requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
+        replica: Only for a replica actor.
+        disk: Only for a broker whose disk has responded.
+        controller: Only for the active coordinator.
+        shards: For a group coordinator, the groups of each shard that it has loaded.
+    """
+
+    state: str
+    problem: str
+    pid: int
+    directory: str
+    log_file: str
+    started_ms: int
+    quorum_role: str
+    loop_delay: Histogram
+    connections: dict[str, int]
+    requests: dict[str, dict[str, Histogram]]
+    replica: ReplicaMetrics | None = None
+    disk: DiskMetrics | None = None
+    controller: ControllerMetrics | None = None
+    shards: dict[int, list[DescribeGroupResponse]] = {}
+
+
+METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)
