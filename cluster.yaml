@@ -6,10 +6,15 @@
 #   make wheel
 #   ray up cluster.yaml
 #   ray exec cluster.yaml 'ray status'    # Repeat until it lists three active nodes of the type "broker".
-#   ray exec cluster.yaml 'rayqueue start --node-selector rayqueue=broker --data-dir /var/lib/rayqueue'
+#   ray exec cluster.yaml 'rayqueue start --node-selector rayqueue=broker --data-dir /var/lib/rayqueue -c console.port=8092'
 #
 # The last command starts one broker on every node with the label rayqueue=broker, including nodes that join later. The
 # head and the GPU workers store no data, so the autoscaler can remove idle workers.
+#
+# The web console and the metrics are on port 8092 of one broker node, whose address the command prints. Ray's security
+# group does not open that port to the outside, so forward it through the head and open http://localhost:8092:
+#
+#   ssh -i ~/.ssh/ray-autoscaler_us-west-2.pem -L 8092:BROKER_IP:8092 ubuntu@$(ray get-head-ip cluster.yaml | tail -1)
 #
 # `ray down cluster.yaml` stops the broker instances and keeps their disks. After the next `ray up`, run the same
 # `rayqueue start` command to restore the cluster with its data.

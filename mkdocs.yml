@@ -75,6 +75,7 @@ nav:
       - guides/ray-data.md
       - guides/ray-train.md
       - guides/command-line.md
+      - guides/console.md
       - guides/testing.md
   - Tutorials:
       - tutorials/semantic-search.md

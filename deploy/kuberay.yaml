@@ -15,7 +15,7 @@
 #
 #      kubectl apply -f deploy/kuberay.yaml
 #      kubectl wait raycluster/rayqueue --for=condition=RayClusterProvisioned --timeout=10m
-#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue
+#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue -c console.port=8092
 #
 # Volumes: All pods of a worker group mount the same claim, so each broker has its own group of one pod. A recreated
 # pod finds its broker ID and its data on the volume. Do not use ephemeral volumes, which are deleted with the pod.
@@ -28,6 +28,9 @@
 #
 # Addresses: A recreated pod has a new IP address. Clients in the Ray cluster find it automatically. Give other clients
 # the addresses of all broker pods, and update the list before all of them have changed.
+#
+# Console: The web console and the metrics are on port 8092 of one broker pod, whose IP address `rayqueue status` shows.
+# Run `kubectl port-forward POD_NAME 8092` and open http://localhost:8092.
 #
 # Head failure: Without gcsFaultToleranceOptions, KubeRay recreates all pods when the head pod is lost. Run the same
 # `rayqueue start` command again to restore the cluster with its data.
@@ -115,6 +118,9 @@ spec:
             - &broker
               name: ray
               image: *image
+              ports:
+                - name: console
+                  containerPort: 8092
               env:
                 - name: RAY_worker_niceness  # Gives the broker normal CPU priority. Ray's default is nice 15.
                   value: "0"

@@ -88,6 +88,18 @@ class Cluster:
     ) -> None:
         self.shutdown()
 
+    @property
+    def console_url(self) -> str | None:
+        """The URL of the web console, or `None` with `console.enable=false`. The metrics are at `/metrics` below it.
+
+        `start` does not wait for the console, so reading this property waits until the console is running.
+
+        Raises:
+            RayQueueError: The console did not start, for example because its port is in use.
+        """
+        with ray_session.attached():
+            return lifecycle.wait_for_console(self.name)
+
     def status(self) -> ClusterStatus:
         """Returns the cluster's current state, like `rayqueue.status`."""
         return status(self.name)

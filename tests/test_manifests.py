@@ -39,10 +39,12 @@ QUANTITIES = {"type": "object", "additionalProperties": {"type": "string", "patt
 RESOURCES = fields("limits", requests=QUANTITIES, limits=QUANTITIES)
 CONTAINER = fields(
     "env",
+    "ports",
     "volumeMounts",
     name=TEXT,
     image=TEXT,
     env=items(fields(name=TEXT, value=TEXT)),
+    ports=items(fields(name=TEXT, containerPort=COUNT)),
     resources=RESOURCES,
     volumeMounts=items(fields(name=TEXT, mountPath=TEXT)),
 )

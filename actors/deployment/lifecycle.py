@@ -16,7 +16,15 @@ from rayqueue.actors.deployment import nodes, ray_actors, ray_session
 from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster, uses_ray_client
 from rayqueue.actors.deployment.nodes import LOOPBACK_HOSTS, NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
-from rayqueue.actors.options import ClusterOverview, CoordinatorOptions, ProcessReport, broker_name, coordinator_name
+from rayqueue.actors.options import (
+    ClusterOverview,
+    CoordinatorOptions,
+    ProcessReport,
+    broker_name,
+    console_name,
+    console_url,
+    coordinator_name,
+)
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.coordination.drains import RemoveBroker
 from rayqueue.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
@@ -36,6 +44,7 @@ log = logging.getLogger("rayqueue.cluster")
 
 POLL_INTERVAL_S = 0.05
 START_TIMEOUT_S = 90.0
+CONSOLE_TIMEOUT_S = 30.0
 # The limit for one attempt to get the overview. The active coordinator may hang and be replaced in the meantime.
 OVERVIEW_ATTEMPT_S = 2.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
@@ -362,6 +371,23 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
             reasons = "; ".join(f"{actor} {reason}" for actor, reason in missing.items())
             raise RequestTimeout(f"Cluster {name!r} is not ready after {START_TIMEOUT_S:g} s: {reasons}")
         time.sleep(POLL_INTERVAL_S)
+
+
+@on_cluster
+def wait_for_console(name: str) -> str | None:
+    """Waits until the console is running and returns its URL. Returns None if the console is disabled."""
+    deadline, monitor = time.monotonic() + CONSOLE_TIMEOUT_S, _StartMonitor()
+    while (cluster := overview(name)).console_broker is not None:
+        actor = console_name(name, cluster.console_broker)
+        report = ray_actors.reports(ray_actors.find_each([actor])).get(actor)
+        if report and report.state == "running":
+            return console_url(cluster.options.config, report.host, report.port)
+        if report and (error := monitor.error(actor, report)):
+            raise error
+        if time.monotonic() > deadline:
+            raise RequestTimeout(f"The console is not running after {CONSOLE_TIMEOUT_S:g} s. See 'rayqueue status'.")
+        time.sleep(4 * POLL_INTERVAL_S)
+    return None
 
 
 # Adding and removing brokers

@@ -25,7 +25,7 @@ from rayqueue.cli.options import (
 )
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.config.settings import to_text
-from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, RequestTimeout
 from rayqueue.net.addresses import format_address, format_addresses
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def start(
     running, only its missing processes are started.
 
     The first broker of a new cluster listens on port 9092 if that port is free. Kafka clients can use the same address
-    as rayqueue's own clients.
+    as rayqueue's own clients. The web console listens on port 8092 if that port is free.
 
     Examples:
 
@@ -151,12 +151,19 @@ def start(
 
 
 def _print_started(cluster: Cluster, as_json: bool) -> None:
+    try:
+        console_url = cluster.console_url
+    except RayQueueError as error:  # The cluster works without its console.
+        console_url = None
+        output.info(f"Warning: {error}")
     if as_json:
         fields = ("name", "cluster_id", "bootstrap_servers", "token", "data_dir")
-        output.write_json({field: getattr(cluster, field) for field in fields})
+        output.write_json({field: getattr(cluster, field) for field in fields} | {"console_url": console_url})
         return
     output.write(f"Cluster {cluster.name} is running.")
     output.write(f"  Bootstrap servers  {cluster.bootstrap_servers}")
+    if console_url:
+        output.write(f"  Console            {console_url}")
     output.write(f"  Data directory     {cluster.data_dir}")
     output.write("Kafka clients can connect with the same bootstrap servers.")
     if cluster.token:

@@ -10,13 +10,19 @@ from rayqueue.cli import output
 from rayqueue.cli.options import examples
 
 
-@click.command(epilog=examples("rayqueue demo", "rayqueue demo --data-dir flights"))
+@click.command(epilog=examples("rayqueue demo", "rayqueue demo --console", "rayqueue demo --data-dir flights"))
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
     help="Keep the demo's data in this directory, which must be new or empty. By default the data is deleted.",
 )
-def demo(data_dir: Path | None) -> None:
+@click.option(
+    "--console",
+    "with_console",
+    is_flag=True,
+    help="Keep the traffic and the failures running until Ctrl-C, so that you can watch them in the web console.",
+)
+def demo(data_dir: Path | None, with_console: bool) -> None:
     """Run a pipeline on real flight data and verify the result.
 
     The demo starts its own Ray instance with three brokers and sends 336,776 flights through several services. It
@@ -28,7 +34,10 @@ def demo(data_dir: Path | None) -> None:
     output.reserve_stdout()
     from rich.console import Console
 
-    from rayqueue.demo.main import run
+    from rayqueue.demo.main import run, run_with_console
 
-    if not run(Console(file=output.stdout(), highlight=False, soft_wrap=True), data_dir):
+    terminal = Console(file=output.stdout(), highlight=False, soft_wrap=True)
+    if with_console:
+        run_with_console(terminal, data_dir)
+    elif not run(terminal, data_dir):
         raise click.exceptions.Exit(1)

@@ -17,6 +17,7 @@ import rayqueue
 from rayqueue.cli import output
 from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
+from rayqueue.cli.console import console
 from rayqueue.cli.demo import demo
 from rayqueue.cli.doctor import doctor
 from rayqueue.cli.group import group_commands
@@ -158,7 +159,7 @@ def cli() -> None:
         logging.basicConfig(stream=sys.stderr, level=level, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
 
-for _command in (demo, start, status, restart, shutdown, doctor, perf):
+for _command in (demo, start, status, console, restart, shutdown, doctor, perf):
     cli.add_command(_command)
 for _command in (broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
     cli.add_command(_command)

@@ -15,6 +15,7 @@ from rayqueue.console.records import StorageLayout
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.types import TopicPartition
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
@@ -87,6 +88,10 @@ class TopicReader(RangeReader):
         queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
         results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.list_offsets, queries))
         return [result.offset for result in results]
+
+    def _assign_partition(self, offsets: TopicRange, position: TopicPartition, refresh_metadata: bool) -> None:
+        # A search reads every partition with a separate call, and the metadata of many partitions is large.
+        super()._assign_partition(offsets, position, offsets.topic not in self._core.metadata.topics)
 
     def batches(self, offsets: TopicRange) -> Generator[pa.RecordBatch]:
         """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""

@@ -21,7 +21,7 @@ from rich.progress import track
 
 import rayqueue
 from rayqueue.cluster import Cluster
-from rayqueue.demo import data, report, services
+from rayqueue.demo import data, live, report, services
 from rayqueue.demo.services import GROUP, Settings
 from rayqueue.errors import RayQueueError
 
@@ -50,7 +50,7 @@ def run(console: Console, data_dir: Path | None = None) -> bool:
     """
     flights, weather = data.read_flights(), data.read_weather()
     console.print("Starting Ray and three brokers...")
-    with _ray_messages_only_on_failure(), _private_cluster(data_dir) as cluster:
+    with _ray_messages_only_on_failure(), _private_cluster(data_dir, {"console.enable": False}) as cluster:
         client = {"bootstrap.servers": cluster.bootstrap_servers, "token": cluster.token}
         with rayqueue.AdminClient(client) as admin:
             admin.create_topics(services.TOPICS)
@@ -58,6 +58,20 @@ def run(console: Console, data_dir: Path | None = None) -> bool:
             checks = report.check(client, admin, flights, weather, observed)
     report.show(console, checks, observed, data_dir)
     return all(passed for passed, _ in checks)
+
+
+def run_with_console(console: Console, data_dir: Path | None = None) -> None:
+    """Runs the traffic and the failures of `live` until Ctrl-C. The arguments are those of `run`."""
+    data.read_weather()  # Fails early if the data is not installed.
+    console.print("Starting Ray and three brokers...")
+    with _ray_messages_only_on_failure(), _private_cluster(data_dir, live.RETENTION) as cluster:
+        client = {"bootstrap.servers": cluster.bootstrap_servers, "token": cluster.token}
+        with rayqueue.AdminClient(client) as admin:
+            admin.create_topics(services.TOPICS)
+            try:
+                live.LivePipeline(cluster, client, admin, console).run()
+            except KeyboardInterrupt:
+                console.print("\nShutting down...")
 
 
 class Pipeline:
@@ -175,13 +189,15 @@ def _split_by_day(flights: pa.Table) -> list[pa.Table]:
 
 
 @contextlib.contextmanager
-def _private_cluster(data_dir: Path | None) -> Iterator[Cluster]:
+def _private_cluster(data_dir: Path | None, config: Settings) -> Iterator[Cluster]:
     """Runs three brokers on a new local Ray instance, so that the demo kills only its own processes."""
     os.environ["RAY_ADDRESS"] = "local"
     sigterm_handler = signal.getsignal(signal.SIGTERM)
     with (
         tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary,
-        rayqueue.start(brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1}) as cluster,
+        rayqueue.start(
+            brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1, **config}
+        ) as cluster,
     ):
         signal.signal(signal.SIGTERM, sigterm_handler)  # Ray replaces the handler when it starts.
         yield cluster

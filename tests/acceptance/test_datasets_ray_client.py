@@ -20,7 +20,12 @@ from ray.cluster_utils import Cluster
 import rayqueue
 from rayqueue.errors import ConfigError, WriteFailed
 
-SETTINGS = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
+SETTINGS = {
+    "console.enable": False,
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "offsets.topic.num.partitions": 1,
+}
 ROWS = 100
 
 

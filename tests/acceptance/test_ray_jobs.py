@@ -28,7 +28,8 @@ def start_in_working_dir():
         return "rejected"
 
 assert ray.get(start_in_working_dir.remote()) == "rejected"
-rayqueue.start("job", data_dir=sys.argv[1], config={"num.replica.actors": 1, "num.standby.replica.actors": 0})
+config = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
+rayqueue.start("job", data_dir=sys.argv[1], config=config)
 """
 
 
@@ -52,7 +53,9 @@ def test_actors_keep_nothing_of_the_job_that_started_them(ray_address, tmp_path)
 
 
 def test_actor_logs_are_in_the_files_of_rays_dashboard():
-    with rayqueue.testing.cluster(config={"num.replica.actors": 1, "num.standby.replica.actors": 0}) as cluster:
+    with rayqueue.testing.cluster(
+        config={"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
+    ) as cluster:
         (broker,) = cluster.status().brokers
         (directory,) = {Path(node["RayletSocketName"]).parents[1] / "logs" for node in ray.nodes()}
         (standard_error,) = directory.glob(f"worker-*-{broker.pid}.err")

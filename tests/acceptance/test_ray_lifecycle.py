@@ -21,7 +21,12 @@ from tests.acceptance.support import Env
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
-SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
+SMALL = {
+    "console.enable": False,
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "offsets.topic.num.partitions": 1,
+}
 ACTOR_CLASSES = {
     "coordinator": "Coordinator",
     "broker": "Broker",

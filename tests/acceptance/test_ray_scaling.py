@@ -16,7 +16,7 @@ from tests.acceptance.support import Env
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("ray_connection")]
 
-SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0}
+SMALL = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
 cli = Cli("auto")
 
 

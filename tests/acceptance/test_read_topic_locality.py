@@ -16,7 +16,12 @@ import rayqueue
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(240)]
 
 NODE = {"num_cpus": 1, "object_store_memory": 80 << 20}
-SETTINGS = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "default.replication.factor": 1}
+SETTINGS = {
+    "console.enable": False,
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "default.replication.factor": 1,
+}
 RECORDS = 300
 
 

@@ -32,7 +32,12 @@ GONE_WAIT_S = 30.0
 COMMAND_WAIT_S = 20.0
 # A follower that stands still leaves the ISR within a fault's length.
 # No process stands by, unless a run asks for it: a fault lasts until Ray has started what it hit.
-CONFIG = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "replica.lag.time.max.ms": 3000}
+CONFIG = {
+    "console.enable": False,
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "replica.lag.time.max.ms": 3000,
+}
 
 
 @dataclass

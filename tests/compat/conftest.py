@@ -64,7 +64,7 @@ def clusters_dir(ray_address: str, tmp_path_factory: pytest.TempPathFactory) -> 
 @pytest.fixture(scope="session")
 def cluster(clusters_dir: Path) -> Iterator[Cluster]:
     """A cluster with three brokers and six Kafka nodes. Like Kafka, it creates topics automatically."""
-    config = {"num.replica.actors": 2, "auto.create.topics.enable": True}
+    config = {"console.enable": False, "num.replica.actors": 2, "auto.create.topics.enable": True}
     with running_cluster(clusters_dir, "PLAINTEXT", 3, config) as cluster:
         yield cluster
 
@@ -72,7 +72,7 @@ def cluster(clusters_dir: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def extra_cluster(clusters_dir: Path) -> Iterator[Callable[..., Cluster]]:
     """A function that returns a cluster with a given security protocol and number of brokers, each with one node."""
-    config = {"num.replica.actors": 1, "num.standby.replica.actors": 0}
+    config = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
     with contextlib.ExitStack() as stack:
 
         @functools.cache

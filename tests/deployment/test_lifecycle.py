@@ -16,7 +16,7 @@ from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_un
 
 pytestmark = pytest.mark.timeout(180)
 
-SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0}
+SMALL = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
 BROKER, REPLICA, STANDBY = "c/broker-1", "c/broker-1/replica-0", "c/broker-1/replica-1"
 
 

@@ -17,7 +17,12 @@ SPOT = {"ray.io/market-type": "spot"}
 BROKER_LABEL = {"rayqueue": "broker"}
 
 # All hosts share the cores of one machine, so each broker runs as few processes as possible.
-SMALL_BROKERS = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 4}
+SMALL_BROKERS = {
+    "console.enable": False,
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "offsets.topic.num.partitions": 4,
+}
 FAST_REPLACEMENT = {"broker.replacement.timeout.ms": 15_000}
 
 _POLL_INTERVAL_S = 1.0
