@@ -1,7 +1,7 @@
 """The `Console` actor, which runs the console's HTTP server in its own process.
 
-The broker in service with the lowest id starts and supervises it. The console follows the metadata log like the other
-processes of a broker, and its registration publishes its address. The controller never waits for it.
+The broker that `ClusterState.console_broker` selects starts and supervises it. The console follows the metadata log
+like the other processes of a broker, and its registration publishes its address. The controller never waits for it.
 """
 
 from __future__ import annotations

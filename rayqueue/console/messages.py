@@ -57,6 +57,7 @@ routes = web.RouteTableDef()
 def setup(app: web.Application) -> None:
     """Adds the routes, and the threads that exports use too."""
     app[READERS] = ReaderThreads(app[CONTEXT])
+    app.on_cleanup.append(app[READERS].wait_closed)
     app.add_routes(routes)
 
 

@@ -39,6 +39,7 @@ class ReaderThreads:
     def __init__(self, context: ConsoleContext) -> None:
         self.active = 0
         self._context = context
+        self._closing: set[asyncio.Future[None]] = set()
 
     async def run(self, work: Callable[[TopicReader], Generator[T]]) -> AsyncGenerator[T]:
         """Yields the results of a generator, which must not yield None. The caller must close the result.
@@ -64,11 +65,19 @@ class ReaderThreads:
                 yield result
         finally:
             reader.stop()
-            loop.run_in_executor(thread, close).add_done_callback(self._closed)
+            closing = loop.run_in_executor(thread, close)
+            closing.add_done_callback(self._closed)
+            self._closing.add(closing)
             thread.shutdown(wait=False)
+
+    async def wait_closed(self, app: web.Application) -> None:
+        """Waits for the readers of the requests that have ended. The application calls it when it stops."""
+        if self._closing:
+            await asyncio.wait(self._closing)
 
     def _closed(self, result: asyncio.Future[None]) -> None:
         self.active -= 1
+        self._closing.discard(result)
         if (error := result.exception()) is not None:
             log.warning("Failed to close a reader: %r", error)
 

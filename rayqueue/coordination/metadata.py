@@ -772,8 +772,14 @@ class ClusterState:
         return {broker_id for partition in topic.partitions for broker_id in partition.replicas} if topic else set()
 
     def console_broker(self) -> int | None:
-        """Returns the broker whose node runs the console, which is the one in service with the lowest id."""
-        return min(self.brokers_in_service(), default=None)
+        """Returns the broker whose node runs the console.
+
+        The console starts at the lowest id, and keeps its address for as long as its broker is in service.
+        """
+        in_service = self.brokers_in_service()
+        if self.console is not None and self.console.broker_id in in_service:
+            return self.console.broker_id
+        return min(in_service, default=None)
 
     def validate(self) -> None:
         """Asserts the invariants."""
