@@ -66,6 +66,12 @@ def test_query_over_a_filtered_range(cluster: InProcessCluster) -> None:
     assert (result["rows"], result["truncated"], result["scanned"]) == ([["a", 2], ["b", 4]], False, 2000)
 
 
+def test_read_only_console_allows_queries_but_no_writes(cluster: InProcessCluster) -> None:
+    api = Api(cluster.console_url, "secret")
+    assert api.post("/api/topics/raw/messages", {}).error == (403, "Forbidden")
+    assert api.post("/api/topics/raw/query", {}).error == (400, "ConfigError")
+
+
 def test_records_can_be_scanned_twice(cluster: InProcessCluster) -> None:
     sql = "SELECT count(*) FROM records a JOIN records b ON a.amount = b.amount + 1 WHERE a.shop = 'a'"
     assert run(cluster, sql)["rows"] == [(999,)]

@@ -106,6 +106,7 @@ def test_every_response_has_the_security_headers(api: Api) -> None:
         assert security.RESPONSE_HEADERS.items() <= dict(response.headers).items()
 
 
+@pytest.mark.slow
 def test_read_only_console_with_tls(tmp_path: Path) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")

@@ -428,7 +428,8 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
                 change_topics(harness, create(topic_spec))
             case 3:
                 harness.call(RegisterGroupActor(rng.randrange(3), f"g{number}", "h", 1))
-                harness.call(RegisterConsole(harness.state.console_broker(), f"c{number}", "h", 2))
+                if (console_broker := harness.state.console_broker()) is not None:
+                    harness.call(RegisterConsole(console_broker, f"c{number}", "h", 2))
                 harness.call(AllocateProducerIds(0))
             case 4 if names:
                 change_topics(harness, DeleteTopicsRequest([rng.choice(names)]))

@@ -8,13 +8,20 @@ from rayqueue.coordination.controller import DRAIN_STEP_MS, SessionOpened
 from rayqueue.coordination.drains import DrainBroker, RemoveBroker
 from rayqueue.coordination.metadata import NO_LEADER, BrokerDrainRecord, MetadataImage
 from rayqueue.coordination.recovery import QuorumRecovery, recover
-from rayqueue.errors import ConfigError, InvalidReplicaAssignment, InvalidReplicationFactor, NotEnoughReplicas
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ConfigError,
+    InvalidReplicaAssignment,
+    InvalidReplicationFactor,
+    NotEnoughReplicas,
+)
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
     DrainReason,
     ElectLeadersRequest,
     MetadataRequest,
     RegisterBroker,
+    RegisterConsole,
     RegisterCoordinator,
     ResignReason,
 )
@@ -43,6 +50,18 @@ def listed_brokers(cluster: Cluster) -> list[int]:
 
 
 # --- Draining nodes ---
+
+
+def test_console_moves_only_when_its_broker_leaves_service() -> None:
+    cluster = Cluster()
+    cluster.call(RegisterConsole(0, "first", "host", 1))
+    power_off(cluster, 0)
+    with pytest.raises(BrokerNotAvailable):
+        cluster.call(RegisterConsole(1, "second", "host", 1))
+    drain(cluster, 0, DrainReason.NODE_LOSS)
+    cluster.call(RegisterConsole(1, "second", "host", 1))
+    cluster.broker(0, generation=1)
+    assert 0 in cluster.state.brokers_in_service() and cluster.state.console_broker() == 1
 
 
 def test_leader_moves_immediately_and_the_replica_follows() -> None:
