@@ -152,10 +152,11 @@ class GroupCoordinator(_RayActor):
 
 class Console(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
+        from rayqueue.actors.deployment import ray_session
         from rayqueue.console import actor
 
         set_up_process(options.log_file, options.log_level)
-        self._server = actor.Console(options)
+        self._server = actor.Console(options, ray_session.dashboard_url())
 
 
 # Names

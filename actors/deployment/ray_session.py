@@ -147,6 +147,20 @@ def stop_if_started() -> None:
         log.debug("Failed to remove Ray's address file: %s", error)
 
 
+def job_and_actor_ids() -> tuple[str, str]:
+    """Returns the ids of this process's job and actor. Each is "" if there is none, or if Ray Client is in use."""
+    worker = ray._private.worker.global_worker
+    if not worker.connected:
+        return "", ""
+    return worker.current_job_id.hex(), "" if worker.actor_id.is_nil() else worker.actor_id.hex()
+
+
+def dashboard_url() -> str:
+    """Returns the URL of Ray's dashboard, or "" if it does not run."""
+    address = ray._private.worker.get_dashboard_url()
+    return f"http://{address}" if address and "://" not in address else address or ""
+
+
 def is_private() -> bool:
     """Returns whether rayqueue or a plain `ray.init()` started the connected Ray instance on this machine.
 

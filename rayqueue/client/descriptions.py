@@ -333,6 +333,8 @@ class GroupMember:
         target: The partitions that the member will have after the rebalance.
         heard_s: The time since the member's last heartbeat, in seconds.
         behind_s: The time since the member was asked to give up partitions, in seconds, or 0.
+        ray_job_id: The Ray job in which the member runs, or `""` if it is unknown.
+        ray_actor_id: The Ray actor in which the member runs, or `""`.
     """
 
     member_id: str
@@ -346,6 +348,8 @@ class GroupMember:
     target: list[TopicPartition]
     heard_s: float
     behind_s: float
+    ray_job_id: str = ""
+    ray_actor_id: str = ""
 
 
 @dataclass(frozen=True)
@@ -527,7 +531,7 @@ def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id.hex(),
-        partitions=[_describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
+        partitions=[describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
         schema=_resolved_schema(topic),
         key_column=topic.key_column or None,
         configs=dict(sorted(topic.configs.items())),
@@ -535,7 +539,8 @@ def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
     )
 
 
-def _describe_partition(info: PartitionInfo, log: LogDescription | str) -> PartitionDescription:
+def describe_partition(info: PartitionInfo, log: LogDescription | str) -> PartitionDescription:
+    """Combines a partition's metadata with its leader's log, or with the reason why the leader did not respond."""
     description = PartitionDescription(
         partition=info.partition,
         leader=info.leader,
@@ -691,4 +696,6 @@ def _describe_member(member: MemberDescription) -> GroupMember:
         target=partitions(member.target),
         heard_s=member.since_heartbeat_ms / 1000,
         behind_s=member.revoking_ms / 1000,
+        ray_job_id=member.ray_process.job_id,
+        ray_actor_id=member.ray_process.actor_id,
     )

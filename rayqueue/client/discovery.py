@@ -9,6 +9,7 @@ Ray's gRPC connections do not survive `fork`. A forked child therefore uses the 
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import ClusterNotRunning, ConfigError
 from rayqueue.fork_detection import has_inherited_ray_connection
+from rayqueue.protocol.groups import RayProcess
 
 
 class _Location(NamedTuple):
@@ -86,6 +88,15 @@ def _ask_ray(name: str) -> _Location:
     return remember(
         name, overview.metadata.cluster_id, overview.bootstrap_servers, overview.options.token, overview.options.config
     )
+
+
+def current_ray_process() -> RayProcess:
+    """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
+    if "ray" not in sys.modules or has_inherited_ray_connection():
+        return RayProcess()
+    from rayqueue.actors.deployment import ray_session
+
+    return RayProcess(*ray_session.job_and_actor_ids())
 
 
 def remember(

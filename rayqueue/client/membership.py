@@ -41,6 +41,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from rayqueue.client.discovery import current_ray_process
 from rayqueue.client.metadata import ClusterMetadata
 from rayqueue.client.network import Channel, Connection, copy_error
 from rayqueue.client.scheduler import Future, Task, Timer
@@ -229,6 +230,7 @@ class GroupMembership:
 
         self._metadata = metadata
         self._network = metadata.network
+        self._ray_process = current_ray_process()
         self._scheduler = metadata.scheduler
         self._config = config
         self._on_change = on_change
@@ -531,6 +533,7 @@ class GroupMembership:
         if self._must_send_subscription:
             request.host = socket.gethostname()
             request.client_id = config.client_id[:MAX_NAME_CHARACTERS]
+            request.ray_process = self._ray_process
             request.local_brokers = [one.broker_id for one in self._metadata.brokers if may_be_local_host(one.host)]
             request.session_timeout_ms = config.session_timeout_ms
             if config.max_poll_interval_action == "leave":

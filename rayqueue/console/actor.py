@@ -81,12 +81,13 @@ class Console(BrokerActor):
 
     Args:
         options: The options of the broker on whose node it runs.
+        ray_dashboard_url: The target of links to Ray's actors and jobs, or "".
     """
 
-    def __init__(self, options: BrokerOptions, **keywords: Any) -> None:
+    def __init__(self, options: BrokerOptions, ray_dashboard_url: str = "", **keywords: Any) -> None:
         super().__init__("console", options, **keywords)
         self.listener = self._http = HttpListener(self._tls.server)
-        self.context = ConsoleContext(self)
+        self.context = ConsoleContext(self, ray_dashboard_url)
         self.start()
 
     async def run(self) -> None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from importlib.metadata import distribution
 from pathlib import Path
 
 from aiohttp import web
 
-from rayqueue.console import export, messages, query, sampler, security
+from rayqueue.console import export, messages, query, sampler, security, views
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
 
 STATIC_DIRECTORY = Path(__file__).parent / "static"
+# The package "chartkick" has no dependencies, and bundles Chart.js.
+CHART_LIBRARY = "chartkick/django/static/chartkick/Chart.bundle.js"
 MAX_REQUEST_BYTES = 4 << 20
 
 
@@ -23,10 +26,16 @@ def create_app(context: ConsoleContext) -> web.Application:
     messages.setup(app)
     export.setup(app)
     query.setup(app)
+    views.setup(app)
 
     app.router.add_static("/static", STATIC_DIRECTORY)
+    app.router.add_get("/vendor/chart.js", _serve_chart_library)
     app.router.add_get("/{view:(?!api/|static/).*}", _serve_page)
     return app
+
+
+async def _serve_chart_library(request: web.Request) -> web.StreamResponse:
+    return web.FileResponse(str(distribution("chartkick").locate_file(CHART_LIBRARY)))
 
 
 async def _serve_page(request: web.Request) -> web.StreamResponse:

@@ -26,6 +26,7 @@ class ConsoleContext:
 
     Args:
         actor: The console's actor.
+        ray_dashboard_url: The URL of Ray's dashboard, or "".
 
     Attributes:
         options: The options of the broker on whose node the console runs. They include the cluster's settings.
@@ -36,7 +37,8 @@ class ConsoleContext:
             `BrokerActor.on_metadata`. The first call is a snapshot.
     """
 
-    def __init__(self, actor: BrokerActor) -> None:
+    def __init__(self, actor: BrokerActor, ray_dashboard_url: str) -> None:
+        self.ray_dashboard_url = ray_dashboard_url
         self.options = actor.options
         self.connector = actor.connector
         self.coordinator = actor.coordinator

@@ -698,6 +698,7 @@ class GroupCoordinatorShard:
             revoking_ms=0 if session.revoking_since_ms is None else self._now_ms - session.revoking_since_ms,
             session_timeout_ms=member.session_timeout_ms,
             regex=member.kafka.regex if member.kafka else "",
+            ray_process=member.ray_process,
         )
 
     def _describe_classic_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:

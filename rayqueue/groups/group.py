@@ -619,6 +619,7 @@ def _member_metadata(
         join_epoch=previous.join_epoch if previous else epoch,
         expressions=sorted({subscription.expression for subscription in request.subscriptions}),
         kafka=kafka,
+        ray_process=request.ray_process,
     )
 
 

@@ -27,7 +27,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.errors import CorruptRecord, UnsupportedVersion
-from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition, RayProcess
 from rayqueue.protocol.kafka_groups import GroupProtocol
 
 VERSION = 0
@@ -166,6 +166,7 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
     left_temporarily: bool = False
     expressions: list[str] = []
     kafka: KafkaSubscription | None = None
+    ray_process: RayProcess = RayProcess()
 
 
 class InitialPartitions(_Array, tag=VERSION, frozen=True):

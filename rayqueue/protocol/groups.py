@@ -96,6 +96,13 @@ class Subscription(msgspec.Struct, array_like=True, frozen=True):
     initial_topics: LongList[InitialTopic]
 
 
+class RayProcess(msgspec.Struct, array_like=True, frozen=True):
+    """The Ray job and the Ray actor in which a member runs, for display. An id is "" if there is none."""
+
+    job_id: Name = ""
+    actor_id: Name = ""
+
+
 class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     """Keeps a member's session alive. A member sends it periodically, and immediately after a change.
 
@@ -132,6 +139,7 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     assignor: Name = ""
     owned: LongList[GroupPartition] | None = None
     subscriptions: LongList[Subscription] = []
+    ray_process: RayProcess = RayProcess()
 
 
 class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
@@ -293,6 +301,7 @@ class MemberDescription(msgspec.Struct, array_like=True):
     regex: str = ""
     classic_metadata: bytes = b""
     classic_assignment: bytes = b""
+    ray_process: RayProcess = RayProcess()
 
 
 class DescribeGroupResponse(msgspec.Struct, array_like=True):

@@ -1,4 +1,4 @@
-"""Arrow schemas for `topic create`, parsed from `name:type,...` or read from a file.
+"""Arrow schemas for new topics, parsed from `name:type,...` or read from a file.
 
 `pyarrow.type_for_alias` parses the simple types. pyarrow has no parser for nested types, decimals or time zones.
 """

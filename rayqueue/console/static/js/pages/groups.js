@@ -1,0 +1,225 @@
+// The list of consumer groups, and the page of one group.
+
+import { request, session, url } from "../api.js";
+import { chartRow, historyChart } from "../chart.js";
+import {
+  badge,
+  card,
+  empty,
+  field,
+  input,
+  link,
+  live,
+  openForm,
+  pagedTable,
+  pageHeader,
+  searchField,
+  select,
+  stat,
+  table,
+} from "../components.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { groupUrl, navigate, parameters, topicUrl } from "../router.js";
+
+const TYPES = { consumer: "KIP-848", classic: "Classic", "": format.UNKNOWN };
+
+const stateBadge = (state) => badge(state, { Stable: "good", Empty: "neutral" }[state] ?? "warning");
+
+function catchUp({ lag, catch_up_s, consume_rate }) {
+  if (lag === 0) return "Caught up";
+  return catch_up_s == null && lag != null && consume_rate != null ? "Not gaining" : format.duration(catch_up_s);
+}
+
+const GROUP_COLUMNS = [
+  { title: "Group", sort: "group", cell: ({ group }) => link(groupUrl(group), group) },
+  { title: "State", sort: "state", cell: ({ state }) => stateBadge(state) },
+  { title: "Protocol", sort: "type", cell: ({ type }) => TYPES[type] },
+  {
+    title: "Topics",
+    cell: ({ topics }) => (topics.length === 1 ? link(topicUrl(topics[0]), topics[0]) : topics.length),
+  },
+  { title: "Members", sort: "members", numeric: true, cell: ({ members }) => format.number(members) },
+  { title: "Consumed", sort: "consume_rate", numeric: true, cell: ({ consume_rate }) => format.rate(consume_rate) },
+  { title: "Lag", sort: "lag", numeric: true, cell: ({ lag }) => format.number(lag) },
+  { title: "Lag in time", sort: "lag_s", numeric: true, cell: ({ lag_s }) => format.duration(lag_s) },
+  { title: "Time to catch up", sort: "catch_up_s", numeric: true, cell: catchUp },
+];
+
+export function groupsPage(signal) {
+  const [warning, list] = [h("div.status"), h("div")];
+
+  function render(listing) {
+    const message = "A group coordinator does not respond, so some groups may be missing.";
+    patch(warning, !listing.complete && h("div.notice.warning", message));
+    if (listing.total) patch(list, pagedTable(GROUP_COLUMNS, listing));
+    else if (parameters().search) patch(list, empty("No group matches your search"));
+    else patch(list, empty("No consumer groups yet", "A group appears when a consumer with a group id starts."));
+  }
+
+  return [
+    pageHeader("Groups"),
+    h("div.toolbar", searchField("Search groups")),
+    live("/api/groups", render, [warning, card(null, list)], signal),
+  ];
+}
+
+// One group
+
+export function groupPage(id, signal) {
+  const [summary, memberList, offsetList, actions] = [h("dl.stats"), h("div"), h("div"), h("div.actions")];
+  const rates = [
+    { name: "produce_rate", label: "In", color: "series-1" },
+    { name: "consume_rate", label: "Out", color: "series-2" },
+  ];
+  const charts = chartRow([
+    historyChart("Records per second", rates, format.shortNumber, signal),
+    historyChart("Lag in records", [{ name: "lag", label: "Lag", color: "series-3" }], format.shortNumber, signal),
+    historyChart("Lag in time", [{ name: "lag_s", label: "Lag", color: "series-3" }], format.duration, signal),
+  ]);
+
+  function render(group) {
+    const action = (selector, text, onclick) =>
+      h(selector, { type: "button", disabled: group.members > 0, onclick }, text);
+    patch(
+      actions,
+      !session.read_only && [
+        group.members > 0 && h("small", "Stop the members to reset or delete the group."),
+        action("button.secondary", "Reset offsets", () => chooseReset(group)),
+        action("button.danger", "Delete", () => deleteGroup(id)),
+      ],
+    );
+    patch(
+      summary,
+      stat("State", stateBadge(group.state), group.type && `${TYPES[group.type]}, epoch ${group.epoch}`),
+      stat(
+        "Members",
+        format.number(group.members),
+        group.members > 0 && group.assignor && `${group.assignor} assignor`,
+      ),
+      stat("Lag", format.number(group.lag), "records"),
+      stat("Lag in time", format.duration(group.lag_s), "age of the oldest record"),
+      stat("Time to catch up", catchUp(group), `consuming ${format.rate(group.consume_rate)}`),
+    );
+    patch(memberList, members(group));
+    patch(offsetList, offsets(group));
+    charts.draw(group.history);
+  }
+
+  const content = [summary, charts.element, card("Members", memberList), card("Offsets", offsetList)];
+  return [pageHeader(id, { parent: link("/groups", "Groups"), actions }), live("/api/group", render, content, signal)];
+}
+
+function members({ member_list, ray_dashboard_url }) {
+  if (!member_list.length) return empty("The group has no members", "Its offsets are kept, so consumers can resume.");
+  const inRay = (kind, id) => {
+    const text = `${kind === "actors" ? "Actor" : "Job"} ${id.slice(0, 8)}`;
+    const href = `${ray_dashboard_url}/#/${kind}/${encodeURIComponent(id)}`;
+    return ray_dashboard_url
+      ? h("a", { href, title: id, target: "_blank", rel: "noreferrer" }, text)
+      : h("span", { title: id }, text);
+  };
+  const owner = ({ ray_actor_id, ray_job_id }) =>
+    ray_actor_id ? inRay("actors", ray_actor_id) : ray_job_id ? inRay("jobs", ray_job_id) : format.UNKNOWN;
+  const assignment = ({ assignment, revoking }) => [
+    h("span.clamp", assignment.join(", ") || "None"),
+    revoking.length > 0 && badge(`revoking ${revoking.length}`, "warning"),
+  ];
+  return table(
+    [
+      {
+        title: "Member",
+        cell: (member) => [h("code", member.member_id), member.instance_id && badge(member.instance_id)],
+      },
+      { title: "Client", cell: (member) => member.client_id },
+      { title: "Host", cell: (member) => member.host },
+      { title: "Ray", cell: owner },
+      { title: "Partitions", cell: assignment },
+      { title: "Last heartbeat", numeric: true, cell: (member) => `${format.duration(member.heard_s)} ago` },
+    ],
+    member_list,
+  );
+}
+
+function offsets({ offset_page }) {
+  if (!offset_page.total) return empty("The group has no offsets yet");
+  const next = ({ topic, partition, committed }) =>
+    committed == null
+      ? format.UNKNOWN
+      : link(
+          url("/messages", { topic, partition, order: "oldest", start_offset: committed }),
+          format.number(committed),
+        );
+  return pagedTable(
+    [
+      { title: "Topic", cell: ({ topic }) => link(topicUrl(topic), topic) },
+      { title: "Partition", numeric: true, cell: ({ partition }) => partition },
+      { title: "Committed", numeric: true, cell: next },
+      { title: "End offset", numeric: true, cell: ({ end }) => format.number(end) },
+      { title: "Lag", numeric: true, cell: ({ lag }) => format.number(lag) },
+      { title: "Lag in time", numeric: true, cell: ({ lag_s }) => format.duration(lag_s) },
+      { title: "Member", cell: ({ member_id }) => (member_id ? h("code", member_id) : format.UNKNOWN) },
+    ],
+    offset_page,
+  );
+}
+
+function chooseReset({ group, topics }) {
+  const time = input("time", { type: "datetime-local", step: 1, disabled: true, required: true });
+  const targets = [
+    ["earliest", "The beginning"],
+    ["latest", "The end"],
+    ["time", "A point in time"],
+  ];
+  const onchange = (event) => (time.disabled = event.target.value !== "time");
+  openForm({
+    title: "Reset offsets",
+    action: "Preview",
+    fields: [
+      field("Topic", select("topic", [["", "All topics"], ...topics.map((topic) => [topic, topic])])),
+      h("div.columns", field("Reset to", select("to", targets, "earliest", { onchange })), field("Local time", time)),
+    ],
+    async submit(values) {
+      const to = values.to === "time" ? new Date(values.time).getTime() : values.to;
+      const changes = await request("POST", url("/api/group/reset-preview", { id: group }), {
+        to,
+        topic: values.topic,
+      });
+      if (!changes.length) throw new Error("The group has no committed offsets. Choose a topic.");
+      confirmReset(group, changes);
+    },
+  });
+}
+
+function confirmReset(group, changes) {
+  function effect({ before, after }) {
+    if (before == null || before === after) return before == null ? "New offset" : "No change";
+    return `${after < before ? "Repeats" : "Skips"} ${format.count(Math.abs(after - before), "record")}`;
+  }
+  const columns = [
+    { title: "Partition", cell: ({ topic, partition }) => `${topic}-${partition}` },
+    { title: "Current", numeric: true, cell: ({ before }) => format.number(before) },
+    { title: "New", numeric: true, cell: ({ after }) => format.number(after) },
+    { title: "Effect", cell: effect },
+  ];
+  openForm({
+    title: "Confirm the new offsets",
+    action: "Reset offsets",
+    danger: true,
+    fields: [h("p", "Nothing has changed yet."), table(columns, changes)],
+    submit: () => request("POST", url("/api/group/reset", { id: group }), changes),
+  });
+}
+
+function deleteGroup(id) {
+  openForm({
+    title: `Delete ${id}`,
+    action: "Delete group",
+    danger: true,
+    fields: h("p", "This deletes the group and its committed offsets. You cannot undo it."),
+    async submit() {
+      await request("DELETE", url("/api/group", { id }));
+      navigate("/groups");
+    },
+  });
+}

@@ -1,0 +1,311 @@
+// The Messages page: browsing, filtering, the live tail, exports and test messages.
+
+import { get, request, stream, topicPath, url } from "../api.js";
+import {
+  button,
+  card,
+  closeButton,
+  empty,
+  errorBox,
+  field,
+  form,
+  input,
+  openDialog,
+  openForm,
+  pageHeader,
+  select,
+  table,
+  tableRow,
+  writeButton,
+} from "../components.js";
+import { fill, h } from "../dom.js";
+import * as format from "../format.js";
+import { loadRangeFields, noTopics, rangeOf, rangeOfForm } from "../range.js";
+import { navigate, parameters, update, withParameters } from "../router.js";
+import { pairs } from "./topics.js";
+
+const MAX_TAIL_ROWS = 200;
+const OPERATORS = [
+  ["contains", "contains"],
+  ["=", "="],
+  ["!=", "≠"],
+  ["<", "<"],
+  ["<=", "≤"],
+  [">", ">"],
+  [">=", "≥"],
+  ["regex", "matches regex"],
+  ["null", "is null"],
+  ["not_null", "is not null"],
+];
+const ORDERS = [
+  ["newest", "Newest first"],
+  ["oldest", "Oldest first"],
+];
+const EXPORTS = { parquet: "Parquet", csv: "CSV", jsonl: "JSON" };
+
+export async function messagesPage(signal) {
+  const range = await loadRangeFields(signal);
+  if (!range) return [pageHeader("Messages"), card(null, noTopics())];
+  const topic = await get(topicPath(range.topic), {}, signal);
+  const current = parameters();
+  const selection = { ...rangeOf(current), filter: current.filter };
+
+  const tailButton = button(current.tail ? "Stop tailing" : "Tail live", () =>
+    navigate(withParameters({ topic: topic.name, tail: !current.tail })),
+  );
+  const exports = Object.entries(EXPORTS).map(([name, label]) =>
+    h(
+      "a.button.secondary",
+      { href: url(topicPath(topic.name, "/export"), { ...selection, format: name }), download: true },
+      `Export ${label}`,
+    ),
+  );
+  const produceButton = !topic.internal && writeButton("Produce message", () => produce(topic), "primary");
+  if (current.record) queueMicrotask(() => showRecord(topic, current.record));
+  return [
+    pageHeader("Messages", { actions: [tailButton, exports, produceButton] }),
+    card(null, searchForm(topic, range.fields, current)),
+    card(
+      null,
+      current.tail ? tail(topic, selection, signal) : browse(topic, { ...selection, order: current.order }, signal),
+    ),
+  ];
+}
+
+// The form
+
+function searchForm(topic, rangeFields, current) {
+  const conditions = h(
+    "div.stack.tight",
+    parseFilter(current.filter).map((one) => conditionRow(topic, one)),
+  );
+
+  function search(values) {
+    const filter = [...conditions.children].map(readCondition).filter(({ op, value }) => value || op.endsWith("null"));
+    const chosen = { topic: topic.name, ...rangeOfForm(values), order: values.order, tail: current.tail };
+    navigate(url("/messages", { ...chosen, filter: filter.length > 0 && JSON.stringify(filter) }));
+  }
+
+  const addCondition = () => conditions.appendChild(conditionRow(topic, {})).querySelector("select").focus();
+  return form(
+    "form.stack.padded",
+    search,
+    h("div.fields", rangeFields, field("Order", select("order", ORDERS, current.order))),
+    h("div.filter", conditions, h("div.actions", button("Add condition", addCondition), h("button.primary", "Search"))),
+  );
+}
+
+/** Returns the conditions in the URL, or one empty condition. The server reports a filter that is not valid. */
+function parseFilter(text) {
+  try {
+    return JSON.parse(text).map((condition) => ({ ...condition }));
+  } catch {
+    return [{}];
+  }
+}
+
+function conditionRow(topic, { field: kind = "text", name = "", op = "contains", value = "" }) {
+  const targets = topic.typed
+    ? [["text", "Any column"], ...topic.columns.map((column) => [`column:${column.name}`, column.name])]
+    : [["text", "Anywhere"], ["key", "Key"], ["value", "Value"], ["header", "Header"]];
+  const header = input("name", {
+    value: kind === "header" && name,
+    placeholder: "Header name",
+    "aria-label": "Header name",
+    hidden: kind !== "header",
+  });
+  const onchange = (event) => (header.hidden = event.target.value !== "header");
+  return h(
+    "div.condition",
+    select("target", targets, kind === "column" ? `column:${name}` : kind, { "aria-label": "Filter by", onchange }),
+    header,
+    select("op", OPERATORS, op, { "aria-label": "Comparison" }),
+    input("value", { type: "search", value, placeholder: "Filter the messages", "aria-label": "Filter value" }),
+  );
+}
+
+function readCondition(row) {
+  const [target, header, op, value] = [...row.children].map((control) => control.value);
+  if (target.startsWith("column:")) return { field: "column", name: target.slice("column:".length), op, value };
+  return target === "header" ? { field: target, name: header, op, value } : { field: target, op, value };
+}
+
+// The results
+
+const nullCell = () => h("span.null", "null");
+const bytesCell = (data) =>
+  data === null
+    ? nullCell()
+    : h("code.clip", data.format === "binary" && h("span.null", "0x"), data.text, data.truncated && "…");
+
+export const valueCell = (value) => (value == null ? nullCell() : h("span.clip", format.cell(value)));
+
+function recordColumns(topic) {
+  const open = ({ partition, offset }) =>
+    button(String(offset), () => showRecord(topic, `${partition}/${offset}`), "link");
+  const position = [
+    { title: "Partition", numeric: true, cell: (record) => record.partition },
+    { title: "Offset", numeric: true, cell: open },
+    { title: "Time", cell: (record) => h("span.clip", format.timestamp(record.timestamp)) },
+  ];
+  if (topic.typed) {
+    const column = ({ name, type }) => ({
+      title: name,
+      numeric: isNumeric(type),
+      cell: (record) => valueCell(record.row[name]),
+    });
+    return [...position, ...topic.columns.map(column)];
+  }
+  const headers = (record) => record.headers.map(({ name, value }) => `${name}=${value?.text ?? "null"}`).join(", ");
+  return [
+    ...position,
+    { title: "Key", cell: (record) => bytesCell(record.key) },
+    { title: "Value", cell: (record) => bytesCell(record.value) },
+    { title: "Headers", cell: (record) => h("code.clip", headers(record)) },
+  ];
+}
+
+export const isNumeric = (type) =>
+  /^(u?int|float|double|halffloat|decimal|u?(tiny|small|big|huge)int|u?integer)[\d(, )]*$/i.test(type);
+
+/** Returns a table to which rows can be added, with a status line and a place for messages. */
+function results(topic) {
+  const columns = recordColumns(topic);
+  const grid = table(columns, []);
+  const parts = {
+    body: grid.querySelector("tbody"),
+    status: h("span", { role: "status" }),
+    actions: h("div.actions"),
+    message: h("div"),
+  };
+  const rows = (records) => records.map((record) => tableRow(columns, record));
+  return { ...parts, rows, element: [grid, parts.message, h("div.table-footer", parts.status, parts.actions)] };
+}
+
+function browse(topic, selection, signal) {
+  const { body, status, actions, message, rows, element } = results(topic);
+
+  function load(cursor) {
+    const stop = new AbortController();
+    const finish = (text, next) => {
+      status.textContent = text;
+      fill(actions, next && button("Load more", () => load(next)));
+    };
+    const shown = () => format.count(body.children.length, "message");
+    const listeners = {
+      records: (records) => body.append(...rows(records)),
+      progress: ({ scanned, total }) =>
+        (status.textContent = `Searched ${format.number(scanned)} of ${format.count(total, "record")}…`),
+      done({ cursor: next }) {
+        finish(next ? `The first ${shown()}` : shown(), next);
+        if (body.children.length) return;
+        const isRestricted = Object.entries(selection).some(([name, value]) => value && name !== "order");
+        fill(
+          message,
+          isRestricted
+            ? empty("No message matches", "Widen the range or change the filter.")
+            : empty("This topic has no messages"),
+        );
+      },
+      failure(error) {
+        finish(shown());
+        fill(message, h("div.padded", errorBox(error)));
+      },
+    };
+    status.textContent = "Searching…";
+    fill(
+      actions,
+      button("Stop", () => stop.abort()),
+    );
+    stop.signal.addEventListener("abort", () => finish(`Stopped after ${shown()}`));
+    stream(
+      url(topicPath(topic.name, "/messages"), { ...selection, cursor }),
+      listeners,
+      AbortSignal.any([signal, stop.signal]),
+    );
+  }
+
+  load();
+  return element;
+}
+
+function tail(topic, { partition, filter }, signal) {
+  const { body, status, message, rows, element } = results(topic);
+  const listeners = {
+    start: () => fill(message, empty("Waiting for new messages")),
+    records(records) {
+      fill(message);
+      body.prepend(...rows(records).reverse());
+      while (body.children.length > MAX_TAIL_ROWS) body.lastChild.remove();
+    },
+    progress({ scanned, matched, skipped }) {
+      const omitted = skipped ? ` ${format.number(skipped)} arrived too fast to show.` : "";
+      status.textContent = `${format.number(matched)} of ${format.count(scanned, "new message")} matched.${omitted}`;
+    },
+    failure: (error) => fill(message, h("div.padded", errorBox(error))),
+  };
+  stream(url(topicPath(topic.name, "/tail"), { partition, filter }), listeners, signal);
+  return element;
+}
+
+// Dialogs
+
+/** Shows a whole record. `position` has the form "partition/offset". */
+async function showRecord(topic, position) {
+  const [partition, offset] = position.split("/").map(Number);
+  const content = h("div.stack", h("p.loading", "Loading…"));
+  const dialog = openDialog(
+    `${topic.name}-${partition}, offset ${offset}`,
+    content,
+    h("div.actions", closeButton("Close")),
+  );
+  dialog.classList.add("wide");
+  update({ topic: topic.name, record: position });
+  dialog.addEventListener("close", () => parameters().record === position && update({ record: "" }));
+
+  const part = (title, data) =>
+    h(
+      "div.field",
+      h("span", title, data?.size != null && h("small", ` ${data.format}, ${format.bytes(data.size)}`)),
+      h("pre.code", { tabindex: 0 }, data === null ? nullCell() : (data.pretty ?? data.text)),
+    );
+  try {
+    const record = await get(topicPath(topic.name, `/messages/${partition}/${offset}`));
+    const parts = topic.typed
+      ? part("Row", record)
+      : [
+          part("Key", record.key),
+          part("Value", record.value),
+          record.headers.map(({ name, value }) => part(`Header ${name}`, value)),
+        ];
+    fill(content, h("p", format.timestamp(record.timestamp)), parts);
+  } catch (error) {
+    fill(content, errorBox(error));
+  }
+}
+
+function produce(topic) {
+  const template = JSON.stringify(Object.fromEntries(topic.columns.map(({ name }) => [name, null])), null, 2);
+  const value = h("textarea", { name: "value", rows: 8, spellcheck: "false" }, topic.typed && template);
+  const partition = input("partition", { type: "number", min: 0, max: topic.partitions - 1, placeholder: "Automatic" });
+  openForm({
+    title: `Produce a message to ${topic.name}`,
+    action: "Produce",
+    fields: [
+      !topic.typed && field("Key", input("key"), "Optional."),
+      field(topic.typed ? "Row as JSON" : "Value", value),
+      !topic.typed &&
+        field("Headers", h("textarea", { name: "headers", rows: 2, placeholder: "name=value" }), "One per line."),
+      field("Partition", partition),
+    ],
+    async submit(values) {
+      const written = await request("POST", topicPath(topic.name, "/messages"), {
+        key: values.key || null,
+        value: values.value,
+        headers: pairs(values.headers ?? "").map(([name, text]) => ({ name, value: text })),
+        partition: values.partition ? Number(values.partition) : null,
+      });
+      navigate(url("/messages", { topic: topic.name, record: `${written.partition}/${written.offset}` }));
+    },
+  });
+}

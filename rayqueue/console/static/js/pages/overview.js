@@ -1,0 +1,106 @@
+// The Overview page: the health, the traffic, the map of the cluster and its timeline.
+
+import { trafficCharts } from "../chart.js";
+import { badge, card, empty, link, live, pageHeader, stat } from "../components.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { groupUrl, topicUrl } from "../router.js";
+
+const ROLES = { leader: "Leader", follower: "Follower", lagging: "Out of sync", offline: "No leader" };
+const TONES = { info: "neutral", warning: "warning", error: "bad" };
+
+export function overviewPage(signal) {
+  const [summary, map, timeline] = [h("div.stack"), h("div.map"), h("div")];
+  const charts = trafficCharts(signal);
+  const legend = h(
+    "span.legend",
+    Object.entries(ROLES).map(([role, label]) => h(`span.key.${role}`, label)),
+  );
+
+  function render(data) {
+    patch(summary, health(data), stats(data));
+    patch(map, data.nodes.map(node));
+    patch(timeline, events(data.events));
+    charts.draw(data.history);
+  }
+
+  const content = [summary, charts.element, card(["Nodes and replicas", legend], map), card("Timeline", timeline)];
+  return [pageHeader("Overview"), live("/api/overview", render, content, signal)];
+}
+
+const health = ({ healthy, health, problems }) =>
+  h(
+    `div.notice.health.${healthy ? "good" : "warning"}`,
+    { role: "status" },
+    h("strong", h(`span.dot.${healthy ? "good" : "warning"}`), health),
+    problems.length > 0 &&
+      h(
+        "ul",
+        problems.map((problem) => h("li", problem)),
+      ),
+  );
+
+const stats = (data) =>
+  h(
+    "dl.stats",
+    stat("Produced", format.rate(data.rates?.records_in), format.byteRate(data.rates?.bytes_in)),
+    stat("Consumed", format.rate(data.rates?.records_out), format.byteRate(data.rates?.bytes_out)),
+    stat("Consumer lag", format.number(data.lag), data.lag > 0 && `up to ${format.duration(data.lag_s)} behind`),
+    stat("Topics", link("/topics", format.number(data.topics)), format.count(data.partitions, "partition")),
+    stat("Groups", link("/groups", format.number(data.groups))),
+  );
+
+function node({ node_id, brokers, coordinators }) {
+  const coordinator = ({ id, role, state }) =>
+    state === "running" ? badge(`Coordinator ${id}: ${role}`) : badge(`Coordinator ${id}: ${state}`, "bad");
+  return h(
+    "section.node",
+    h("header", h("span", { title: node_id }, `Ray node ${node_id.slice(0, 8)}`), coordinators.map(coordinator)),
+    h("div.brokers", brokers.map(broker)),
+  );
+}
+
+function broker(data) {
+  const isDegraded = data.state === "online" && data.has_problem;
+  const tone = data.state === "online" ? (isDegraded ? "warning" : "good") : data.alive ? "warning" : "bad";
+  const chip =
+    (topic) =>
+    ([partition, role]) =>
+      h(`span.chip.${role}`, { title: `${topic}-${partition}: ${ROLES[role]}` }, partition);
+  const topic = ({ name, replicas, more_replicas }) =>
+    h(
+      "div.replicas",
+      link(topicUrl(name), name),
+      h("div.chips", replicas.map(chip(name)), more_replicas > 0 && h("small", `+${format.number(more_replicas)}`)),
+    );
+  return h(
+    "article.broker",
+    { "aria-label": `Broker ${data.broker_id}` },
+    h("header", h("h3", `Broker ${data.broker_id}`), badge(isDegraded ? "degraded" : data.state, tone)),
+    h("small", `${data.host}:${data.port}`, data.zone && ` · ${data.zone}`),
+    h(
+      "small",
+      { title: "These counts include internal topics." },
+      `Leads ${format.number(data.leads)} of ${format.count(data.replicas, "replica")} · ${format.bytes(data.log_bytes)}`,
+    ),
+    data.topics.map(topic),
+    data.more_topics > 0 && h("small", `and ${format.count(data.more_topics, "other topic")}`),
+  );
+}
+
+function events(list) {
+  if (!list.length) return empty("No events yet", "Elections, changes of in-sync replicas and rebalances appear here.");
+  const entry = ({ time_ms, kind, severity, message, topic, group }) =>
+    h(
+      "li",
+      h("time", { title: format.timestamp(time_ms) }, format.clock(time_ms)),
+      h("span", badge(kind === "isr" ? "ISR" : kind, TONES[severity])),
+      h(
+        "span",
+        message,
+        " ",
+        group ? link(groupUrl(group), "View group") : topic && link(topicUrl(topic), "View topic"),
+      ),
+    );
+  return h("ol.timeline", { tabindex: 0 }, list.map(entry));
+}

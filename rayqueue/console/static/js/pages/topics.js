@@ -1,0 +1,266 @@
+// The list of topics, and the page of one topic.
+
+import { request, session, topicPath, url } from "../api.js";
+import { trafficCharts } from "../chart.js";
+import {
+  badge,
+  card,
+  empty,
+  field,
+  input,
+  link,
+  live,
+  openForm,
+  pagedTable,
+  pageHeader,
+  searchField,
+  stat,
+  table,
+  writeButton,
+} from "../components.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { groupUrl, navigate, parameters, topicUrl, update } from "../router.js";
+
+const badges = (topic) => [
+  topic.typed && badge("typed"),
+  topic.internal && badge("internal"),
+  topic.offline > 0 && badge(`${topic.offline} offline`, "bad"),
+  topic.under_replicated > 0 && badge(`${topic.under_replicated} under-replicated`, "warning"),
+];
+
+const figure = (title, name, formatValue) => ({
+  title,
+  sort: name,
+  numeric: true,
+  cell: (row) => formatValue(row[name]),
+});
+
+const TOPIC_COLUMNS = [
+  { title: "Topic", sort: "name", cell: (topic) => [link(topicUrl(topic.name), topic.name), badges(topic)] },
+  figure("Partitions", "partitions", format.number),
+  figure("Replicas", "replication_factor", format.number),
+  figure("Records", "records", format.number),
+  figure("Size", "size", format.bytes),
+  figure("In", "records_in", format.rate),
+  figure("Out", "records_out", format.rate),
+  figure("Largest lag", "lag", format.number),
+];
+
+export function topicsPage(signal) {
+  const list = h("div");
+  const onchange = (event) => update({ internal: event.target.checked, page: "" });
+  const internal = h(
+    "label.check",
+    input("internal", { type: "checkbox", checked: !!parameters().internal, onchange }),
+    "Show internal topics",
+  );
+
+  function render(listing) {
+    if (listing.total) patch(list, pagedTable(TOPIC_COLUMNS, listing));
+    else if (parameters().search) patch(list, empty("No topic matches your search"));
+    else patch(list, empty("No topics yet", "Create one here, or run ", h("code", "rayqueue topic create NAME"), "."));
+  }
+
+  return [
+    pageHeader("Topics", { actions: writeButton("Create topic", createTopic, "primary") }),
+    h("div.toolbar", searchField("Search topics"), internal),
+    live("/api/topics", render, card(null, list), signal),
+  ];
+}
+
+function createTopic() {
+  const wholeNumber = (name, attributes) => input(name, { type: "number", min: 1, ...attributes });
+  openForm({
+    title: "Create topic",
+    action: "Create",
+    fields: [
+      field("Name", input("name", { required: true })),
+      h(
+        "div.columns",
+        field("Partitions", wholeNumber("partitions", { value: 1, required: true })),
+        field("Replication factor", wholeNumber("replication_factor", { placeholder: "Cluster default" })),
+      ),
+      field(
+        "Schema",
+        input("schema", { placeholder: "city:string, km:float64" }),
+        "A topic without a schema stores keys and values as bytes.",
+      ),
+      field("Key column", input("key_column"), "Optional. Records with the same key go to the same partition."),
+      field("Settings", h("textarea", { name: "settings", rows: 2, placeholder: "retention.ms=7d" }), "One per line."),
+    ],
+    async submit(values) {
+      await request("POST", "/api/topics", {
+        ...values,
+        partitions: Number(values.partitions),
+        replication_factor: values.replication_factor ? Number(values.replication_factor) : null,
+        settings: Object.fromEntries(pairs(values.settings)),
+      });
+      navigate(topicUrl(values.name));
+    },
+  });
+}
+
+/** Parses lines of the form "name=value". */
+export function pairs(text) {
+  const lines = text.split("\n").filter((line) => line.trim());
+  return lines.map((line) => {
+    const at = line.indexOf("=");
+    if (at < 0) throw new Error(`The line "${line.trim()}" must have the form name=value.`);
+    return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
+  });
+}
+
+// One topic
+
+const TABS = {
+  partitions: { title: "Partitions", render: partitions },
+  groups: { title: "Consumer groups", render: groups },
+  schema: { title: "Schema", render: schema },
+  settings: { title: "Settings", render: settings },
+};
+
+export function topicPage(name, signal) {
+  const [summary, details, actions] = [h("dl.stats"), h("div"), h("div.actions")];
+  const charts = trafficCharts(signal);
+
+  function render(topic) {
+    const current = Object.hasOwn(TABS, parameters().tab ?? "") ? parameters().tab : "partitions";
+    const tab = ([key, { title }]) =>
+      h(
+        "button.tab",
+        { type: "button", "aria-pressed": String(key === current), onclick: () => update({ tab: key }) },
+        title,
+      );
+    patch(
+      actions,
+      h("a.button.secondary", { href: url("/messages", { topic: name }) }, "Messages"),
+      h("a.button.secondary", { href: url("/query", { topic: name }) }, "Query"),
+      !topic.internal && writeButton("Add partitions", () => addPartitions(topic)),
+      !topic.internal && writeButton("Delete", () => deleteTopic(name), "danger"),
+    );
+    patch(
+      summary,
+      stat("Partitions", format.number(topic.partitions), `${format.count(topic.replication_factor, "replica")} each`),
+      stat("Records", format.number(topic.records), format.bytes(topic.size)),
+      stat("Produced", format.rate(topic.records_in)),
+      stat("Consumed", format.rate(topic.records_out)),
+      stat("Largest lag", format.number(topic.lag), format.count(topic.groups.length, "group")),
+    );
+    patch(details, h("div.tabs", Object.entries(TABS).map(tab)), TABS[current].render(topic));
+    charts.draw(topic.history);
+  }
+
+  return [
+    pageHeader(name, { parent: link("/topics", "Topics"), actions }),
+    live(topicPath(name), render, [summary, charts.element, card(null, details)], signal),
+  ];
+}
+
+function partitions(topic) {
+  const replica = (partition) => (id) => {
+    const role =
+      id === partition.leader && !partition.offline ? "leader" : partition.isr.includes(id) ? "follower" : "lagging";
+    return h(`span.chip.${role}`, { title: `Broker ${id}` }, id);
+  };
+  const state = (partition) => [
+    partition.offline && badge("offline", "bad"),
+    partition.suspect.length > 0 && badge(`suspect on ${partition.suspect.join(", ")}`, "bad"),
+    partition.adding.length + partition.removing.length > 0 && badge("reassigning"),
+  ];
+  const count = (title, name) => ({ title, numeric: true, cell: (partition) => format.number(partition[name]) });
+  const browse = (partition) => link(url("/messages", { topic: topic.name, partition }), partition);
+  return pagedTable(
+    [
+      { title: "Partition", cell: (partition) => [browse(partition.partition), state(partition)] },
+      { title: "Leader", cell: ({ leader }) => (leader < 0 ? format.UNKNOWN : `Broker ${leader}`) },
+      { title: "Replicas", cell: (partition) => h("div.chips", partition.replicas.map(replica(partition))) },
+      { title: "In sync", numeric: true, cell: ({ isr, replicas }) => `${isr.length} of ${replicas.length}` },
+      count("Epoch", "leader_epoch"),
+      count("Start offset", "start_offset"),
+      count("End offset", "end_offset"),
+      { title: "Size", numeric: true, cell: ({ size }) => format.bytes(size) },
+    ],
+    topic.partition_page,
+  );
+}
+
+function groups(topic) {
+  if (!topic.groups.length) return empty("No group reads this topic", "Consumers without a group id are not listed.");
+  return table(
+    [
+      { title: "Group", cell: ({ group }) => link(groupUrl(group), group) },
+      { title: "Lag", numeric: true, cell: ({ lag }) => format.number(lag) },
+    ],
+    topic.groups,
+  );
+}
+
+function schema(topic) {
+  if (!topic.typed) return empty("This topic has no schema", "It stores the key, the value and the headers as bytes.");
+  return table(
+    [
+      { title: "Column", cell: ({ name }) => [name, name === topic.key_column && badge("key")] },
+      { title: "Type", cell: ({ type }) => h("code", type) },
+      { title: "Nullable", cell: ({ nullable }) => (nullable ? "Yes" : "No") },
+    ],
+    topic.columns,
+  );
+}
+
+function settings(topic) {
+  const edit = (setting) =>
+    h(
+      "button.secondary",
+      { type: "button", "aria-label": `Edit ${setting.name}`, onclick: () => editSetting(topic, setting) },
+      "Edit",
+    );
+  return table(
+    [
+      { title: "Setting", cell: ({ name, doc }) => [h("code", name), h("small.doc", doc.replaceAll("`", ""))] },
+      { title: "Value", cell: ({ value }) => h("code", value) },
+      { title: "Source", cell: ({ source }) => badge(source, source === "topic" ? "good" : "neutral") },
+      ...(session.read_only ? [] : [{ title: "Change", numeric: true, cell: edit }]),
+    ],
+    topic.settings,
+  );
+}
+
+function editSetting(topic, { name, value, doc }) {
+  openForm({
+    title: `Edit ${name}`,
+    action: "Save",
+    fields: [
+      h("p", doc.replaceAll("`", "")),
+      field("Value", input("value", { value }), "Leave it empty to restore the default."),
+    ],
+    submit: (values) => request("PATCH", topicPath(topic.name), { settings: { [name]: values.value || null } }),
+  });
+}
+
+function addPartitions({ name, partitions }) {
+  const total = input("partitions", { type: "number", min: partitions + 1, value: partitions + 1, required: true });
+  openForm({
+    title: "Add partitions",
+    action: "Add",
+    fields: field("New number of partitions", total, "You cannot undo this, and keys may move to other partitions."),
+    submit: (values) => request("PATCH", topicPath(name), { partitions: Number(values.partitions) }),
+  });
+}
+
+function deleteTopic(name) {
+  openForm({
+    title: `Delete ${name}`,
+    action: "Delete topic",
+    danger: true,
+    fields: [
+      h("p", "This deletes all records of the topic. You cannot undo it."),
+      field("Type the name of the topic to confirm", input("name", { required: true })),
+    ],
+    async submit(values) {
+      if (values.name !== name) throw new Error(`The name is not ${name}.`);
+      await request("DELETE", topicPath(name));
+      navigate("/topics");
+    },
+  });
+}

@@ -1,0 +1,49 @@
+// The fields that select a topic and a range of its records. The Messages and Query pages share them.
+
+import { get, url } from "./api.js";
+import { empty, field, input, link, select } from "./components.js";
+import * as format from "./format.js";
+import { navigate, parameters } from "./router.js";
+
+/** Returns the topic of the current URL or else the first one, with the fields for it. Returns null without topics. */
+export async function loadRangeFields(signal) {
+  const partitionCounts = new Map(Object.entries(await get("/api/topic-names", {}, signal)));
+  const current = parameters();
+  const topic = current.topic ?? partitionCounts.keys().next().value;
+  if (topic === undefined) return null;
+
+  const names = [...new Set([...partitionCounts.keys(), topic])].map((name) => [name, name]);
+  const onchange = (event) => navigate(url(location.pathname, { topic: event.target.value }));
+  const partitions = Array.from({ length: partitionCounts.get(topic) ?? 0 }, (_, index) => [index, index]);
+  const offset = (name) => input(name, { type: "number", min: 0, value: current[name] });
+  const time = (name) => {
+    const ms = Number(current[name]);
+    return input(name, { type: "datetime-local", step: 1, value: ms > 0 && format.localTime(ms).slice(0, 19) });
+  };
+  const fields = [
+    field("Topic", select("topic", names, topic, { onchange })),
+    field("Partition", select("partition", [["", "All"], ...partitions], current.partition)),
+    field("From offset", offset("start_offset")),
+    field("Before offset", offset("end_offset")),
+    field("From time", time("start_ms")),
+    field("Before time", time("end_ms")),
+  ];
+  return { topic, fields };
+}
+
+/** Returns the range in the values of a form, as the parameters that the URL and the API use. */
+export function rangeOfForm(values) {
+  const ms = (text) => (text ? new Date(text).getTime() : "");
+  return { ...rangeOf(values), start_ms: ms(values.start_ms), end_ms: ms(values.end_ms) };
+}
+
+/** Returns the range among other parameters. */
+export const rangeOf = ({ partition, start_offset, end_offset, start_ms, end_ms }) => ({
+  partition,
+  start_offset,
+  end_offset,
+  start_ms,
+  end_ms,
+});
+
+export const noTopics = () => empty("No topics yet", link("/topics", "Create a topic"), " first.");

@@ -1,0 +1,383 @@
+"""The API behind the Overview, Topics and Groups pages.
+
+The figures come from the sampler, so that a page responds immediately even while a broker hangs. Changes go through
+the admin client. A group id can contain any character, so it is a query parameter and not a part of the path.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Annotated, Any, Literal, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from rayqueue.client.descriptions import GroupOffset, OffsetReset, describe_config, describe_partition, user_schema
+from rayqueue.client.schema_text import parse_schema
+from rayqueue.cluster_status import PartitionStatus
+from rayqueue.console.context import CONTEXT
+from rayqueue.console.http import json_response, read_body, read_query, send_events
+from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
+from rayqueue.console.sampler import SAMPLER
+from rayqueue.console.security import not_a_write
+from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
+from rayqueue.protocol.column_types import ColumnType
+from rayqueue.types import TopicPartition
+
+T = TypeVar("T")
+Json = dict[str, Any]
+
+PAGE_SIZE = 100
+MAX_EVENTS = 100
+# The map shows this many topics for each broker, and this many replicas of each. Those with problems come first.
+MAP_TOPICS = 8
+MAP_REPLICAS = 32
+
+routes = web.RouteTableDef()
+
+
+def setup(app: web.Application) -> None:
+    """Adds the routes."""
+    app.add_routes(routes)
+
+
+class _Listing(msgspec.Struct):
+    """The part of a table that a page shows. `sort` names a column, and starts with "-" for descending order."""
+
+    search: str = ""
+    sort: str = ""
+    page: Annotated[int, msgspec.Meta(ge=1)] = 1
+    internal: bool = False
+
+
+def _page(items: Sequence[T], listing: _Listing, describe: Callable[[T], Json]) -> Json:
+    """Returns one page of items. A page beyond the end is replaced by the last one."""
+    pages = max(1, -(-len(items) // PAGE_SIZE))
+    page = min(listing.page, pages)
+    rows = [describe(item) for item in items[(page - 1) * PAGE_SIZE : page * PAGE_SIZE]]
+    return {"rows": rows, "total": len(items), "page": page, "pages": pages}
+
+
+def _sorted(items: list[T], listing: _Listing, columns: Mapping[str, Callable[[T], Any]]) -> list[T]:
+    """Sorts items by the requested column. Items whose value is unknown come last."""
+    if not listing.sort:
+        return items
+    value = columns.get(listing.sort.removeprefix("-"))
+    if value is None:
+        raise ConfigError(f"Cannot sort by {listing.sort!r}. Use one of {', '.join(columns)}.")
+    known = sorted((item for item in items if value(item) is not None), key=value, reverse=listing.sort[0] == "-")
+    return known + [item for item in items if value(item) is None]
+
+
+async def _changed(request: web.Request) -> web.Response:
+    """Takes a new sample, so that the next page shows a change, and returns an empty response."""
+    await request.app[SAMPLER].sample(max_age_s=0)
+    return json_response({})
+
+
+# Overview
+
+
+@routes.get("/api/changes")
+async def stream_changes(request: web.Request) -> web.StreamResponse:
+    """Sends an event after every sample, at which the open page reloads its data."""
+
+    async def changes() -> AsyncGenerator[tuple[str, int]]:
+        version = -1
+        while True:
+            version = await request.app[SAMPLER].wait(version)
+            yield "change", version
+
+    return await send_events(request, changes())
+
+
+@routes.get("/api/overview")
+async def describe_overview(request: web.Request) -> web.Response:
+    """Returns the health, the history, the map and the timeline."""
+    sampler = request.app[SAMPLER]
+    sample = await sampler.sample()
+    topics = [topic for topic in sample.topics.values() if not topic.internal]
+    replicas = _replicas_by_broker(topics)
+    nodes = defaultdict(list)
+    for broker in sample.brokers:
+        nodes[broker.description.node_id].append(
+            _describe_broker(sample, broker, replicas[broker.description.broker_id])
+        )
+    coordinators = [process for process in sample.status.processes if process.role == "coordinator"]
+    return json_response(
+        {
+            "healthy": sample.status.healthy,
+            "health": sample.health,
+            "problems": sample.status.problems,
+            "rates": sample.rates,
+            "lag": sample.lag,
+            "lag_s": sample.lag_s,
+            "topics": len(topics),
+            "partitions": sum(len(topic.status.partitions) for topic in topics),
+            "groups": len(sample.groups),
+            "nodes": [
+                {
+                    "node_id": node_id,
+                    "brokers": nodes[node_id],
+                    "coordinators": [
+                        {"id": one.coordinator_id, "role": one.standing, "state": one.state}
+                        for one in coordinators
+                        if one.node_id == node_id
+                    ],
+                }
+                for node_id in dict.fromkeys([*nodes, *(one.node_id for one in coordinators)])
+            ],
+            "history": sampler.history.cluster(),
+            "events": sampler.timeline.events()[: -MAX_EVENTS - 1 : -1],
+        }
+    )
+
+
+def _replica_role(partition: PartitionStatus, broker_id: int) -> str:
+    if partition.offline:
+        return "offline"
+    return "leader" if broker_id == partition.leader else "follower" if broker_id in partition.isr else "lagging"
+
+
+def _replicas_by_broker(topics: list[TopicSample]) -> dict[int, dict[str, list[tuple[int, str]]]]:
+    """Returns the partition and the role of each replica, by broker id and topic."""
+    replicas: dict[int, dict[str, list[tuple[int, str]]]] = defaultdict(lambda: defaultdict(list))
+    for topic in topics:
+        for partition in topic.status.partitions:
+            for broker_id in partition.replicas:
+                replicas[broker_id][topic.info.name].append((partition.partition, _replica_role(partition, broker_id)))
+    return replicas
+
+
+def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, list[tuple[int, str]]]) -> Json:
+    def is_healthy(replica: tuple[int, str]) -> bool:
+        return replica[1] in ("leader", "follower")
+
+    shown = sorted(replicas, key=lambda name: all(map(is_healthy, replicas[name])))[:MAP_TOPICS]
+    processes = [process for process in sample.status.processes if process.broker_id == broker.description.broker_id]
+    return {
+        **asdict(broker.description),
+        "rates": broker.rates,
+        "log_bytes": broker.log_bytes,
+        "disk_free_bytes": broker.disk_free_bytes,
+        "has_problem": any(process.state != "running" for process in processes),
+        "topics": [
+            {
+                "name": name,
+                "replicas": sorted(sorted(replicas[name], key=is_healthy)[:MAP_REPLICAS]),
+                "more_replicas": max(0, len(replicas[name]) - MAP_REPLICAS),
+            }
+            for name in sorted(shown)
+        ],
+        "more_topics": len(replicas) - len(shown),
+    }
+
+
+# Topics
+
+_TOPIC_COLUMNS: dict[str, Callable[[TopicSample], Any]] = {
+    "name": lambda topic: topic.info.name,
+    "partitions": lambda topic: len(topic.status.partitions),
+    "replication_factor": lambda topic: topic.replication_factor,
+    "records": lambda topic: topic.records,
+    "size": lambda topic: topic.size,
+    "records_in": lambda topic: topic.rates and topic.rates.records_in,
+    "records_out": lambda topic: topic.rates and topic.rates.records_out,
+    "lag": lambda topic: topic.lag,
+}
+
+
+def _summarize_topic(topic: TopicSample) -> Json:
+    partitions = topic.status.partitions
+    return {
+        **{name: value(topic) for name, value in _TOPIC_COLUMNS.items()},
+        "typed": topic.info.typed,
+        "internal": topic.internal,
+        "offline": sum(partition.offline for partition in partitions),
+        "under_replicated": sum(partition.under_replicated for partition in partitions),
+    }
+
+
+@routes.get("/api/topics")
+async def list_topics(request: web.Request) -> web.Response:
+    """Returns one page of topics."""
+    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    search = listing.search.lower()
+    topics = [
+        topic
+        for name, topic in sample.topics.items()
+        if search in name.lower() and (listing.internal or not topic.internal)
+    ]
+    return json_response(_page(_sorted(topics, listing, _TOPIC_COLUMNS), listing, _summarize_topic))
+
+
+@routes.get("/api/topic-names")
+async def list_topic_names(request: web.Request) -> web.Response:
+    """Returns the number of partitions of each topic that is not internal."""
+    topics = (await request.app[SAMPLER].sample()).topics
+    return json_response({name: len(topic.status.partitions) for name, topic in topics.items() if not topic.internal})
+
+
+@routes.get("/api/topics/{topic}")
+async def describe_topic(request: web.Request) -> web.Response:
+    """Returns a topic with its schema, settings, groups and history, and one page of its partitions."""
+    name, sampler = request.match_info["topic"], request.app[SAMPLER]
+    sample = await sampler.sample()
+    if (topic := sample.topics.get(name)) is None:
+        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
+
+    def describe(index: int) -> Json:
+        partition = describe_partition(topic.info.partitions[index], sample.logs[name, index])
+        return {**asdict(partition), "offline": topic.status.partitions[index].offline}
+
+    return json_response(
+        {
+            **_summarize_topic(topic),
+            "key_column": topic.info.key_column,
+            "columns": [
+                {"name": field.name, "type": str(ColumnType(field)), "nullable": field.nullable}
+                for field in user_schema(topic.info) or ()
+            ],
+            "settings": list(describe_config(topic.info).values()),
+            "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
+            "history": sampler.history.topic(name),
+            "partition_page": _page(range(len(topic.info.partitions)), read_query(request, _Listing), describe),
+        }
+    )
+
+
+class _NewTopic(msgspec.Struct):
+    name: str
+    partitions: int = 1
+    replication_factor: int | None = None
+    schema: str = ""
+    key_column: str = ""
+    settings: dict[str, str] = {}
+
+
+@routes.post("/api/topics")
+async def create_topic(request: web.Request) -> web.Response:
+    """Creates a topic. The schema has the syntax of `rayqueue topic create --schema`."""
+    new = await read_body(request, _NewTopic)
+    schema = parse_schema(new.schema) if new.schema.strip() else None
+    await request.app[CONTEXT].admin.create_topic(
+        new.name, new.partitions, new.replication_factor, new.settings, schema, new.key_column or None
+    )
+    return await _changed(request)
+
+
+class _TopicChange(msgspec.Struct):
+    settings: dict[str, str | None] = {}
+    partitions: int | None = None
+
+
+@routes.patch("/api/topics/{topic}")
+async def change_topic(request: web.Request) -> web.Response:
+    """Changes settings, of which null restores the default, or adds partitions."""
+    name, change, admin = (
+        request.match_info["topic"],
+        await read_body(request, _TopicChange),
+        request.app[CONTEXT].admin,
+    )
+    if change.settings:
+        await admin.alter_topic_config(name, change.settings)
+    if change.partitions is not None:
+        await admin.create_partitions(name, change.partitions)
+    return await _changed(request)
+
+
+@routes.delete("/api/topics/{topic}")
+async def delete_topic(request: web.Request) -> web.Response:
+    """Deletes a topic."""
+    await request.app[CONTEXT].admin.delete_topic(request.match_info["topic"])
+    return await _changed(request)
+
+
+# Groups
+
+_GROUP_COLUMNS: dict[str, Callable[[GroupSample], Any]] = {
+    "group": lambda group: group.description.group,
+    "state": lambda group: group.description.state,
+    "type": lambda group: group.description.type,
+    "members": lambda group: len(group.description.members),
+    "lag": lambda group: group.lag,
+    "lag_s": lambda group: group.lag_s,
+    "consume_rate": lambda group: group.consume_rate,
+    "catch_up_s": lambda group: group.catch_up_s,
+}
+
+
+def _summarize_group(group: GroupSample) -> Json:
+    topics = sorted({offset.topic for offset in group.description.offsets})
+    figures = {name: value(group) for name, value in _GROUP_COLUMNS.items()}
+    return {**figures, "produce_rate": group.produce_rate, "topics": topics}
+
+
+class _GroupId(msgspec.Struct):
+    id: str
+
+
+@routes.get("/api/groups")
+async def list_groups(request: web.Request) -> web.Response:
+    """Returns one page of groups. `complete` is false while a group coordinator does not respond."""
+    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    groups = [group for group_id, group in sample.groups.items() if listing.search.lower() in group_id.lower()]
+    page = _page(_sorted(groups, listing, _GROUP_COLUMNS), listing, _summarize_group)
+    return json_response({**page, "complete": sample.groups_complete})
+
+
+@routes.get("/api/group")
+async def describe_group(request: web.Request) -> web.Response:
+    """Returns a group with its members and history, and one page of its offsets."""
+    group_id, sampler = read_query(request, _GroupId).id, request.app[SAMPLER]
+    sample = await sampler.sample()
+    if (group := sample.groups.get(group_id)) is None:
+        if not sample.groups_complete:
+            raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
+        raise GroupNotFound(f"Group {group_id!r} does not exist.")
+    description = group.description
+    return json_response(
+        {
+            **_summarize_group(group),
+            "epoch": description.epoch,
+            "assignor": description.assignor,
+            "member_list": replace(description, offsets=[]).to_dict()["members"],
+            "offset_page": _page(description.offsets, read_query(request, _Listing), GroupOffset.to_dict),
+            "history": sampler.history.group(group_id),
+            "ray_dashboard_url": request.app[CONTEXT].ray_dashboard_url,
+        }
+    )
+
+
+@routes.delete("/api/group")
+async def delete_group(request: web.Request) -> web.Response:
+    """Deletes a group that has no members."""
+    await request.app[CONTEXT].admin.delete_group(read_query(request, _GroupId).id)
+    return await _changed(request)
+
+
+class _ResetTarget(msgspec.Struct):
+    """`to` is a time in milliseconds if it is a number. Without a topic, all committed partitions are reset."""
+
+    to: Literal["earliest", "latest"] | int
+    topic: str = ""
+
+
+@routes.post("/api/group/reset-preview")
+@not_a_write
+async def preview_reset(request: web.Request) -> web.Response:
+    """Returns the offsets that a reset would commit."""
+    group_id, target = read_query(request, _GroupId).id, await read_body(request, _ResetTarget)
+    topics = [target.topic] if target.topic else None
+    return json_response(await request.app[CONTEXT].admin.reset_group_offsets(group_id, target.to, True, topics))
+
+
+@routes.post("/api/group/reset")
+async def reset_offsets(request: web.Request) -> web.Response:
+    """Commits exactly the offsets of a preview, even if the partitions have grown since."""
+    group_id, changes = read_query(request, _GroupId).id, await read_body(request, list[OffsetReset])
+    offsets = {TopicPartition(change.topic, change.partition): change.after for change in changes}
+    await request.app[CONTEXT].admin.reset_group_offsets(group_id, offsets)
+    return await _changed(request)

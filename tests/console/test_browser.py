@@ -1,0 +1,280 @@
+"""The console's pages in Chromium. Every test also fails on a script error or a violation of the security policy."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from contextlib import ExitStack, closing
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+import rayqueue
+from rayqueue.testing import InProcessCluster
+from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Install Chromium to run these tests.")]
+
+CONFIG = {"offsets.topic.num.partitions": 2}
+RIDES = pa.table({"city": ["Oslo", "Rome"] * 60, "km": range(120), "id": [2**60 + row for row in range(120)]})
+HOSTILE = "<img src=x onerror='window.attacked=1'><script>window.attacked=1</script>\"'&amp;"
+
+
+@pytest.fixture(scope="module")
+def browser():
+    expect.set_options(timeout=TIMEOUT * 1000)
+    with sync_playwright() as playwright, closing(playwright.chromium.launch(executable_path=CHROMIUM)) as chromium:
+        yield chromium
+
+
+@pytest.fixture
+def open_page(browser):
+    """A function that opens a page for the console of a cluster."""
+    problems = []
+    with ExitStack() as stack:
+
+        def open_page(cluster, **options):
+            page = stack.enter_context(closing(browser.new_page(base_url=cluster.console_url, **options)))
+            page.on("pageerror", lambda error: problems.append(str(error)))
+            page.on("console", lambda line: "Content Security Policy" in line.text and problems.append(line.text))
+            return page
+
+        yield open_page
+    assert problems == []
+
+
+@pytest.fixture(scope="module")
+def env(tmp_path_factory):
+    with (
+        InProcessCluster(tmp_path_factory.mktemp("cluster"), config=CONFIG, console=True) as cluster,
+        closing(Env(cluster)) as env,
+    ):
+        yield env
+
+
+@pytest.fixture
+def page(open_page, env):
+    return open_page(env.cluster)
+
+
+@pytest.fixture(scope="module")
+def rides(env):
+    topic = env.topic(prefix="rides", schema=RIDES.schema)
+    env.write_table(topic, RIDES)
+    return topic
+
+
+def click(page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def stat(page, label: str):
+    return page.locator(".stat", has=page.get_by_text(label, exact=True)).locator(".value")
+
+
+def test_overview_shows_a_failover_without_a_reload(open_page, tmp_path):
+    with InProcessCluster(tmp_path, brokers=3, config=CONFIG, console=True) as cluster, closing(Env(cluster)) as env:
+        page = open_page(cluster)
+        page.goto("/topics")
+        expect(page.get_by_text("No topics yet")).to_be_visible()
+        env.topic(partitions=3)
+        page.get_by_role("link", name="Overview").click()
+        broker = page.get_by_role("article", name="Broker 2")
+        expect(page.locator(".health.good")).to_be_visible()
+        expect(broker.locator(".chip.leader")).to_have_count(1)
+        assert page.evaluate("Object.keys(Chart.instances).length") == 3
+
+        cluster.stop_replica(2)
+        expect(broker.locator(".chip.lagging")).to_have_count(3)
+        expect(page.locator(".chip.leader")).to_have_count(3)
+        expect(page.locator(".health.warning")).to_be_visible()
+        expect(page.locator(".timeline .badge", has_text="election").first).to_be_visible()
+
+        cluster.start_replica(2)
+        expect(page.locator(".health.good")).to_be_visible()
+    expect(page.get_by_text("Reconnecting")).to_be_visible()
+    expect(page.get_by_role("alert")).to_be_visible()
+
+
+def test_topic_is_created_configured_and_deleted(env, page):
+    name = unique_name("made")
+    page.goto("/topics")
+    click(page, "Create topic")
+    page.get_by_label("Name").fill(name)
+    page.get_by_label("Partitions").fill("2")
+    page.get_by_label("Schema").fill("city:string, km:nonsense")
+    click(page, "Create")
+    expect(page.get_by_role("alert")).to_contain_text("nonsense")
+    page.get_by_label("Schema").fill("city:string, km:float64")
+    click(page, "Create")
+
+    expect(stat(page, "Partitions")).to_have_text("2")
+    click(page, "Schema")
+    expect(page.get_by_role("row", name="km double")).to_be_visible()
+    click(page, "Settings")
+    page.reload()  # The tab is a part of the URL.
+    click(page, "Edit retention.ms")
+    page.get_by_label("Value").fill("2h")
+    click(page, "Save")
+    expect(page.get_by_role("cell", name="7200000")).to_be_visible()
+
+    click(page, "Delete")
+    page.get_by_label("Type the name").fill(name)
+    click(page, "Delete topic")
+    expect(page).to_have_url(re.compile("/topics$"))
+    assert name not in env.admin.list_topics()
+    page.go_back()
+    expect(page.get_by_role("alert")).to_contain_text(name)
+
+
+def test_messages_are_paged_filtered_and_exported(page, rides):
+    rows = page.locator("tbody tr")
+    page.goto(f"/messages?topic={rides}")
+    expect(rows).to_have_count(50)
+    expect(rows.first).to_contain_text(str(2**60 + 119))
+    click(page, "Load more")
+    expect(rows).to_have_count(100)
+
+    page.get_by_label("Filter by").select_option("km")
+    page.get_by_label("Comparison").select_option("<")
+    page.get_by_label("Filter value").fill("6")
+    click(page, "Add condition")
+    page.get_by_label("Filter value").last.fill("rome")
+    page.get_by_label("From offset").fill("2")
+    click(page, "Search")
+    page.reload()  # The range and the filter are parts of the URL.
+    expect(rows).to_have_count(2)
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Export Parquet").click()
+    assert pq.read_table(download.value.path())["km"].to_pylist() == [3, 5]
+
+    click(page, "5")
+    page.reload()
+    expect(page.get_by_role("dialog")).to_contain_text(f'"id": {2**60 + 5}')
+
+
+def test_test_message_is_produced_and_new_ones_are_tailed(env, page):
+    topic = env.topic()
+    page.goto(f"/messages?topic={topic}")
+    expect(page.get_by_text("This topic has no messages")).to_be_visible()
+    click(page, "Produce message")
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Value", exact=True).fill('{"a":[1]}')
+    dialog.get_by_label("Headers").fill("source=test")
+    click(page, "Produce")
+    expect(dialog.locator("pre").nth(1)).to_have_text(json.dumps({"a": [1]}, indent=2))
+    assert [(one.value, one.headers) for one in env.read(topic)] == [(b'{"a":[1]}', [("source", b"test")])]
+
+    page.keyboard.press("Escape")
+    click(page, "Tail live")
+    expect(page.get_by_text("Waiting for new messages")).to_be_visible()
+    env.default_producer.produce(topic, b"fresh").result(TIMEOUT)
+    expect(page.locator("tbody tr")).to_contain_text(["fresh"])
+
+
+def test_hostile_text_is_shown_and_never_run(env, page):
+    untyped, typed = env.topic(), env.topic(schema=pa.schema({HOSTILE: pa.string()}))
+    env.default_producer.produce(untyped, HOSTILE.encode(), key=HOSTILE.encode(), headers={HOSTILE: HOSTILE}).result(
+        TIMEOUT
+    )
+    env.default_producer.produce(typed, {HOSTILE: HOSTILE}).result(TIMEOUT)
+
+    def check(shown) -> None:
+        expect(shown.get_by_text(HOSTILE).first).to_be_visible()
+        assert (
+            page.evaluate("[window.attacked, document.querySelector('main img, dialog img, body script')]")
+            == [None] * 2
+        )
+
+    with env.consumer(untyped, group_id=HOSTILE, client_id=HOSTILE) as consumer:
+        take(consumer, 1)
+        for path in (
+            f"/messages?topic={untyped}",
+            f"/messages?topic={typed}",
+            f"/topics/{typed}?tab=schema",
+            "/",
+            "/groups",
+        ):
+            page.goto(path)
+            check(page.locator("tbody, ol"))
+        page.get_by_role("link", name=HOSTILE).click()
+        check(page.locator("tbody"))
+    page.goto(f"/messages?topic={untyped}&record=0/0")
+    check(page.get_by_role("dialog"))
+    page.goto(f"/query?topic={typed}")
+    click(page, "Run")
+    check(page.locator("tbody"))
+
+
+def test_query_shows_rows_and_errors(page, rides):
+    page.goto(f"/query?topic={rides}&end_offset=10")
+    page.get_by_label("SQL").fill("SELECT city, sum(km) AS total FROM records GROUP BY city ORDER BY city")
+    page.keyboard.press("Control+Enter")
+    expect(page.locator("tbody td")).to_have_text(["Oslo", "20", "Rome", "25"])
+    page.get_by_label("SQL").fill("SELECT missing FROM records")
+    click(page, "Run")
+    expect(page.get_by_role("alert")).to_contain_text("missing")
+
+
+def test_group_shows_its_lag_and_is_reset_after_a_preview(env, page, rides):
+    group = unique_name("g")
+    with env.consumer(rides, group_id=group, client_id="biller") as consumer:
+        take(consumer, 20)
+        consumer.commit()
+        page.goto(f"/groups?search={group}")
+        page.get_by_role("link", name=group).click()
+        expect(stat(page, "Lag")).to_have_text("100")
+        expect(page.get_by_role("cell", name="biller")).to_be_visible()
+        expect(page.get_by_role("button", name="Reset offsets")).to_be_disabled()
+
+    click(page, "Reset offsets")
+    click(page, "Preview")
+    expect(page.get_by_role("dialog").get_by_text("Repeats 20 records")).to_be_visible()
+    assert env.admin.describe_group(group).lag == 100
+    page.get_by_role("dialog").get_by_role("button", name="Reset offsets").click()
+    expect(stat(page, "Lag")).to_have_text("120")
+
+
+def test_keyboard_focus_survives_live_updates(env, page, rides):
+    page.goto("/topics?search=rides")
+    page.get_by_label("Show internal topics").focus()
+    link = page.get_by_role("link", name=rides)
+    expect(link).to_be_visible()
+    for _ in range(10):  # The table and its eight sortable headings come first.
+        page.keyboard.press("Tab")
+    expect(link).to_be_focused()
+    env.topic(prefix="rides-z")
+    expect(page.locator("tbody tr")).to_have_count(2)
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", name=rides)).to_be_visible()
+
+
+def test_theme_follows_the_system_until_it_is_switched(env, open_page):
+    page = open_page(env.cluster, color_scheme="dark")
+    page.goto("/missing")
+    expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+    click(page, "Switch theme")
+    page.reload()
+    expect(page.locator("html")).to_have_attribute("data-theme", "light")
+
+
+def test_read_only_console_with_a_token_needs_a_login_and_offers_no_changes(open_page, tmp_path):
+    with InProcessCluster(tmp_path, config={"token": "secret", "console.read.only": True}, console=True) as cluster:
+        with rayqueue.AdminClient(cluster.bootstrap_servers, token="secret") as admin:
+            admin.create_topic("orders")
+        page = open_page(cluster)
+        page.goto("/topics/orders")
+        page.get_by_label("Access token").fill("wrong")
+        click(page, "Log in")
+        expect(page.get_by_role("alert")).to_be_visible()
+        page.get_by_label("Access token").fill("secret")
+        click(page, "Log in")
+
+        expect(stat(page, "Partitions")).to_have_text("1")
+        expect(page.get_by_role("button", name="Delete")).to_have_count(0)
+        click(page, "Log out")
+        expect(page.get_by_label("Access token")).to_be_visible()
