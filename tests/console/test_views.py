@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing
 
 import pyarrow as pa
@@ -41,15 +40,13 @@ def test_figures_agree_with_the_command_line(env, api):
     env.fill(topic, 12, partition=1)
     env.admin.reset_group_offsets("agree", {(topic, 0): 10, (topic, 1): 12})
     take_sample(api, topic)
-
-    def command(*arguments):
-        return json.loads(Cli("-b", env.servers)(*arguments, "--json").stdout)
+    command = Cli(env.servers).json
 
     shown, printed = api.get(f"/api/topics/{topic}").json(), command("topic", "describe", topic)
     assert (shown["records"], shown["lag"]) == (42, 20)
     for name in ("records", "size", "replication_factor"):
         assert shown[name] == printed[name]
-    assert {setting["name"]: setting["value"] for setting in shown["settings"]} == printed["configs"]
+    assert {setting["name"]: setting for setting in shown["settings"]} == printed["configs"]
     for ours, theirs in zip(shown["partition_page"]["rows"], printed["partitions"], strict=True):
         for name in ("leader", "leader_epoch", "replicas", "isr", "start_offset", "end_offset", "size"):
             assert ours[name] == theirs[name]

@@ -24,11 +24,11 @@ export function h(selector, ...content) {
   return element;
 }
 
+/** A skipped child becomes an empty text node, so that `patch` never turns one button into its neighbor. */
 function toNodes(content) {
   return [content]
     .flat(Infinity)
-    .filter((child) => child !== false && child != null && child !== "")
-    .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+    .map((child) => (child instanceof Node ? child : document.createTextNode(child === false ? "" : (child ?? ""))));
 }
 
 function setHandlers(element, events) {

@@ -107,7 +107,12 @@ function parseFilter(text) {
 function conditionRow(topic, { field: kind = "text", name = "", op = "contains", value = "" }) {
   const targets = topic.typed
     ? [["text", "Any column"], ...topic.columns.map((column) => [`column:${column.name}`, column.name])]
-    : [["text", "Anywhere"], ["key", "Key"], ["value", "Value"], ["header", "Header"]];
+    : [
+        ["text", "Anywhere"],
+        ["key", "Key"],
+        ["value", "Value"],
+        ["header", "Header"],
+      ];
   const header = input("name", {
     value: kind === "header" && name,
     placeholder: "Header name",
