@@ -171,7 +171,7 @@ class PartitionReplica(BrokerActor):
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         if self.manager is not None:
-            metrics.replica = self.manager.metrics()
+            metrics.replica = await self.manager.metrics()
 
     async def close(self) -> None:
         if self.manager is not None and await self.manager.close():

@@ -1,4 +1,4 @@
-"""MkDocs hook that generates the references of the CLI, the settings and the Kafka APIs from the code.
+"""MkDocs hook that generates the references of the CLI, the settings, the metrics and the Kafka APIs from the code.
 
 It replaces each `<!-- generated: NAME -->` comment in a page with the Markdown that `GENERATORS[NAME]` returns.
 """
@@ -14,6 +14,7 @@ import click
 from rayqueue.cli.main import cli
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
 from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Setting
+from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
 from rayqueue.protocol.kafka.apis import SUPPORTED
 
@@ -77,9 +78,19 @@ def kafka_apis() -> str:
     return "\n".join(["| API | Key | Versions |", "|---|--:|---|", *rows])
 
 
+def metrics_reference(families: Iterable[Family]) -> str:
+    entries = []
+    for family in families:
+        labels = f" Labels: {', '.join(f'`{label}`' for label in family.labels)}." if family.labels else ""
+        entries.append(f"`{family.name}`\n:   {family.help}<br><small>Type: {family.type}.{labels}</small>\n")
+    return "\n".join(entries)
+
+
 GENERATORS: dict[str, Callable[[], str]] = {
     "cli": cli_reference,
     "kafka apis": kafka_apis,
+    "kafka metrics": lambda: metrics_reference(KAFKA_FAMILIES),
+    "rayqueue metrics": lambda: metrics_reference(RAYQUEUE_FAMILIES),
     "client settings": lambda: settings_reference(AdminConfig),
     "producer settings": lambda: settings_reference(ProducerConfig, exclude=AdminConfig.settings()),
     "consumer settings": lambda: settings_reference(ConsumerConfig, exclude=AdminConfig.settings()),

@@ -305,7 +305,7 @@ class AdminClient:
         return self._run(AdminCore.list_groups)
 
     def describe_group(self, group: str) -> GroupDescription:
-        """Returns a group's members, their assignments, the committed offsets and the lag.
+        """Returns a group's members, their assignments, the committed offsets, and the lag in records and seconds.
 
         Raises:
             GroupNotFound: The group does not exist.

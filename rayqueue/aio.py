@@ -512,6 +512,10 @@ class Consumer:
         """Returns the number of records between the position and the high watermark of each assigned partition."""
         return await self._run_within(None, self._core.lag)
 
+    def metrics(self) -> dict[str, float | None]:
+        """Returns the consumer's metrics by name. See `rayqueue.Consumer.metrics`."""
+        return self._core.metrics()
+
     # Commits
 
     async def commit(self, message: Message | None = None, offsets: Any = None, asynchronous: bool = False) -> Any:

@@ -551,6 +551,26 @@ class Consumer:
         """Returns the number of records between the position and the high watermark of each assigned partition."""
         return self._run(None, self._core.lag)
 
+    def metrics(self) -> dict[str, float | None]:
+        """Returns the consumer's metrics by name, without waiting. Any thread can call it, also after `close`.
+
+        The names are those of Kafka's Java client. Totals, averages and maxima of latencies cover the consumer's whole
+        life. A metric is `None` while it has no value.
+
+        | Name | Meaning |
+        |---|---|
+        | `records-consumed-total` | Records returned to the application. |
+        | `bytes-consumed-total` | Stored bytes of the batches that the consumer has begun to read. |
+        | `records-lag-max` | The largest distance from a position to the latest known high watermark. |
+        | `records-lead-min` | The smallest distance from the start of a log to the position. |
+        | `assigned-partitions` | Partitions that are assigned now. |
+        | `rebalance-total` | Changes of the assignment by the group. |
+        | `commit-total` | Successful commit requests. |
+        | `commit-latency-avg`, `commit-latency-max` | Duration of these requests, in milliseconds. |
+        | `connection-count` | Connections to the cluster. |
+        """
+        return self._core.metrics()
+
     # Commits
 
     @overload

@@ -160,6 +160,30 @@ class BaseProducer(ABC, Generic[DriverT]):
         batch = TopicBatch(state, [*record], size, self._core.context)
         return self._call(partial(self._core.append, batch, future_type(batch, 0)))
 
+    def metrics(self) -> dict[str, float | None]:
+        """Returns the producer's metrics by name, without waiting. You can also call it after `close`.
+
+        The names are those of Kafka's Java client. Totals, averages and maxima cover the producer's whole life. An
+        average or a maximum is `None` until it has a value.
+
+        | Name | Meaning |
+        |---|---|
+        | `record-send-total` | Records sent, including retries. |
+        | `record-retry-total` | Records that were retried after an error. |
+        | `record-error-total` | Records that were accepted and then failed. |
+        | `byte-total` | Bytes of the batches sent, after compression. |
+        | `request-total` | Produce requests sent. |
+        | `batch-size-avg` | Bytes in a batch for one partition. |
+        | `records-per-request-avg` | Records in a request. |
+        | `request-latency-avg`, `request-latency-max` | Time from a request to its response, in milliseconds. |
+        | `requests-in-flight` | Requests that await a response. |
+        | `buffer-total-bytes`, `buffer-available-bytes` | The size of `buffer.memory`, and its unused part. |
+        | `waiting-threads` | Calls that wait for buffer memory. |
+        | `connection-count` | Connections to the cluster. |
+        """
+        self._reopen_after_fork()
+        return self._core.sender.metrics()
+
     def __len__(self) -> int:
         """Returns the number of records that have been neither acknowledged nor failed."""
         return 0 if self._driver.forked else self._core.accumulator.undelivered()

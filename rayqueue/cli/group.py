@@ -13,7 +13,7 @@ from rayqueue.cli.options import Connection, connection_options, json_option, pa
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
-    from rayqueue.client.descriptions import GroupDescription, GroupMember
+    from rayqueue.client.descriptions import GroupDescription, GroupMember, GroupOffset
 
 
 @click.group("group")
@@ -61,8 +61,8 @@ def list_groups(as_json: bool, connection: Connection) -> None:
 def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
     """Show the members, committed offsets and lag of groups.
 
-    For a partition without a committed offset, all its records count as lag. With --json, the result is an object for
-    one group and a list for several.
+    For a partition without a committed offset, all its records count as lag. LAG-TIME is the age of the first record
+    that counts as lag. With --json, the result is an object for one group and a list for several.
 
     Examples:
 
@@ -83,6 +83,8 @@ def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> N
 
 def _print_group(group: GroupDescription) -> None:
     lag = "unknown" if group.lag is None else f"{group.lag:,}"
+    if group.lag and group.lag_s is not None:
+        lag += f" ({_seconds(group.lag_s)} behind)"
     output.write(f"Group {group.group}: {group.state}, {output.count_text(len(group.members), 'member')}, lag {lag}")
     is_classic = group.type == "classic"
     epoch = f"Classic {group.protocol} group, generation {group.epoch}" if is_classic else f"Epoch {group.epoch}"
@@ -93,12 +95,8 @@ def _print_group(group: GroupDescription) -> None:
         output.table(columns, map(_member_row, group.members), right=("EPOCH", "ASSIGNED"))
     if group.offsets:
         output.write("")
-        numeric = ("PARTITION", "COMMITTED", "START", "END", "LAG")
-        rows = [
-            (o.topic, o.partition, o.committed, o.start, o.end, o.lag, o.member_id or None, _utc(o.committed_ms))
-            for o in group.offsets
-        ]
-        output.table(("TOPIC", *numeric, "MEMBER", "LAST-COMMIT"), rows, right=numeric)
+        numeric = ("PARTITION", "COMMITTED", "START", "END", "LAG", "LAG-TIME")
+        output.table(("TOPIC", *numeric, "MEMBER", "LAST-COMMIT"), map(_offset_row, group.offsets), right=numeric)
     for offset in group.offsets:
         if offset.error:
             output.info(f"Warning: {offset.topic}-{offset.partition}: {offset.error}")
@@ -116,6 +114,24 @@ def _member_row(member: GroupMember) -> tuple[Any, ...]:
         f"{len(member.revoking)} for {member.behind_s:.0f}s" if member.revoking else None,
         len(set(member.target) - set(member.assignment)) or None,
     )
+
+
+def _offset_row(offset: GroupOffset) -> tuple[Any, ...]:
+    return (
+        offset.topic,
+        offset.partition,
+        offset.committed,
+        offset.start,
+        offset.end,
+        offset.lag,
+        _seconds(offset.lag_s),
+        offset.member_id or None,
+        _utc(offset.committed_ms),
+    )
+
+
+def _seconds(seconds: float | None) -> str | None:
+    return None if seconds is None else f"{seconds:,.1f}s"
 
 
 def _utc(timestamp_ms: int) -> str | None:

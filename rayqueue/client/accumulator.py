@@ -506,6 +506,7 @@ class RecordAccumulator:
         ready: The partitions that may have something to send, in the order in which the sender serves them.
         available_memory: The unused part of `buffer.memory`, in bytes.
         memory_waiters: The futures of callers that wait for memory, each with the bytes that it needs.
+        failed_records: The number of records that have failed.
     """
 
     def __init__(self, config: ProducerConfig, callbacks: CallbackExecutor) -> None:
@@ -514,6 +515,7 @@ class RecordAccumulator:
         self.ready: dict[PartitionQueue, None] = {}
         self.available_memory = config.buffer_memory
         self.memory_waiters: dict[Future[None], int] = {}
+        self.failed_records = 0
         self._callbacks = callbacks
 
     def append(self, batch: TopicBatch, now: float) -> None:
@@ -593,6 +595,8 @@ class RecordAccumulator:
                 piece.batch = piece.data = batch.source = None
                 batch.completed += count
                 self.available_memory += piece.size
+                if error is not None:
+                    self.failed_records += count
                 if batch.options is not None:
                     self._submit_delivery_callbacks(batch, piece, batch.options)
                 if batch.completed == batch.count:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from rayqueue.client.membership import GroupMembership
 from rayqueue.client.metadata import ClusterMetadata
+from rayqueue.client.metrics import CommitCounters
 from rayqueue.client.network import copy_error
 from rayqueue.client.scheduler import Future, Task
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
@@ -66,6 +67,7 @@ class CommitManager:
     """
 
     def __init__(self, metadata: ClusterMetadata, membership: GroupMembership) -> None:
+        self.counters = CommitCounters()
         self._scheduler = metadata.scheduler
         self._request_timeout = metadata.network.request_timeout
         self._membership = membership
@@ -154,7 +156,8 @@ class CommitManager:
         request = OffsetCommitRequest(
             membership.group_id, member_id, epoch or 0, list(offsets.values()), next(self._sequences), committer_id
         )
-        timeout = batch[-1].deadline - self._scheduler.now()
+        started = self._scheduler.now()
+        timeout = batch[-1].deadline - started
         try:
             response = await self._scheduler.with_timeout(membership.coordinator.call(OFFSET_COMMIT, request), timeout)
         except RayQueueError as error:
@@ -164,6 +167,11 @@ class CommitManager:
             errors = {partition: from_code(code, message) for partition, code, message in outcomes if code}
             assert self._sender is not None
             self._sender.last_error = None
+            if not errors:
+                counters, latency_s = self.counters, self._scheduler.now() - started
+                counters.commits += 1
+                counters.latency_sum_s += latency_s
+                counters.latency_max_s = max(counters.latency_max_s, latency_s)
         for commit in batch:
             if failed := [partition for partition in commit.offsets if partition in errors]:
                 commit.future.set_exception(copy_error(errors[failed[0]]))

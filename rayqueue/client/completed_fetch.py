@@ -86,6 +86,7 @@ class CompletedFetch:
     Attributes:
         base_offset: The first offset of the first batch.
         next_offset: The offset after the last batch.
+        stored_size: The size of `data`, in bytes.
 
     Raises:
         CorruptRecord: An index entry is corrupt.
@@ -104,6 +105,7 @@ class CompletedFetch:
         self.base_offset: int = self._fields[0][_BASE_OFFSET]
         self.next_offset: int = self._fields[-1][_LAST_OFFSET] + 1
         self.size = size
+        self.stored_size = len(data)
         self.is_mapped = is_mapped
 
     def offset_after_batch(self, offset: int) -> int:

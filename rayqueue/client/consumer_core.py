@@ -40,6 +40,7 @@ from rayqueue.client.commits import CommitManager
 from rayqueue.client.fetcher import Fetcher
 from rayqueue.client.membership import GroupMembership
 from rayqueue.client.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
+from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
 from rayqueue.client.network import copy_error
 from rayqueue.client.scheduler import Future, Operation
 from rayqueue.client.subscription_state import (
@@ -184,6 +185,23 @@ class ConsumerCore:
             return "closed"
         group = "" if self.membership is None else f", {self.membership.describe()}"
         return f"{len(self.subscriptions.assignment)} partitions{group}"
+
+    def metrics(self) -> Metrics:
+        """Returns the result of `Consumer.metrics`. Any thread may call this method."""
+        states = list(self.subscriptions.assignment.values())
+        known = [(state, at) for state in states if (at := state.position) is not None and state.high_watermark >= 0]
+        commits = CommitCounters() if self._commits is None else self._commits.counters
+        return {
+            "records-consumed-total": self.fetcher.taken_records - self.fetcher.prepared_count,
+            "bytes-consumed-total": self.fetcher.taken_bytes,
+            "records-lag-max": max((max(0, state.high_watermark - at) for state, at in known), default=None),
+            "records-lead-min": min((max(0, at - state.log_start) for state, at in known), default=None),
+            "assigned-partitions": len(states),
+            "rebalance-total": 0 if self.membership is None else self.membership.rebalances,
+            "commit-total": commits.commits,
+            **latency_metrics("commit-latency", commits.latency_sum_s, commits.latency_max_s, commits.commits),
+            "connection-count": len(self.metadata.network.connections),
+        }
 
     def check_open(self) -> None:
         """Raises `ClientClosed` once `close` has been called. Any thread may call this method."""
@@ -959,6 +977,7 @@ class ConsumerCore:
     async def close(self, timeout: float | None, commit: bool) -> None:
         """Commits, leaves the group and stops the client. It stops after `timeout` seconds in any case."""
         try:
+            self.fetcher.report_mapped_reads()
             await self.scheduler.wait(self.scheduler.spawn(self.unsubscribe(commit)), timeout)
         finally:
             self.scheduler.stop()

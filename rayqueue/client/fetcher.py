@@ -63,6 +63,7 @@ from rayqueue.protocol.replica import (
     FetchRequest,
     FetchResponse,
     ListOffsetsRequest,
+    MappedReads,
     OffsetQuery,
     OffsetResult,
     VerifyBatchRequest,
@@ -96,6 +97,7 @@ class FetchSession:
         buffered_bytes: The received bytes that the consumer has not begun to decode.
         idle_checks: The number of periodic checks since the last records or watermarks arrived.
         awaits_response: Whether the server has not responded since the previous periodic check.
+        mapped_reads: The reads from the server's files that have not been reported to it yet, by topic id.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -111,6 +113,7 @@ class FetchSession:
         self.buffered_bytes = 0
         self.idle_checks = 0
         self.awaits_response = False
+        self.mapped_reads: dict[bytes, MappedReads] = {}
 
 
 class Fetcher:
@@ -129,6 +132,8 @@ class Fetcher:
     Attributes:
         ready: The partitions that may have records to return, in round-robin order.
         prepared_count: The number of messages that `take_message` can return without decoding.
+        taken_records: The number of records that have been returned, plus `prepared_count`.
+        taken_bytes: The stored size of the batches from which records have been taken.
     """
 
     def __init__(
@@ -157,6 +162,7 @@ class Fetcher:
 
         self.ready: OrderedDict[TopicPartitionState, None] = OrderedDict()
         self.prepared_count = 0
+        self.taken_records = self.taken_bytes = 0
         self._prepared = _NO_MESSAGES
         self._prepared_state: TopicPartitionState | None = None
         self._prepared_offsets: Sequence[int] = ()
@@ -446,6 +452,7 @@ class Fetcher:
         """Detects frozen replicas, and releases memory and files that an idle consumer would otherwise keep."""
         scheduler = self._scheduler
         scheduler.call_later(CHECK_INTERVAL_S, self._check_periodically)
+        self.report_mapped_reads()
         for session in list(self._sessions.values()):
             self._check_session(session)
         self._retry_waiting()
@@ -469,6 +476,14 @@ class Fetcher:
                 state.mapped_log.release()
         if self.ready:
             self._on_change()
+
+    def report_mapped_reads(self) -> None:
+        """Sends the amounts that were read from mapped segments, so that the replicas' metrics include them."""
+        for session in self._sessions.values():
+            reads, session.mapped_reads = list(session.mapped_reads.values()), {}
+            for start in range(0, len(reads), MAX_SHORT_LIST):
+                request = FetchRequest([], [], 0, reads[start : start + MAX_SHORT_LIST])
+                session.connection.send(FETCH, request, correlation_id=session.stream)
 
     def _check_session(self, session: FetchSession) -> None:
         connection = session.connection
@@ -764,6 +779,7 @@ class Fetcher:
         """Drops the prepared messages. Those that were not returned are still in their partition's buffer."""
         if self.prepared_count and self._prepared_state is not None:
             self.ready[self._prepared_state] = None
+        self.taken_records -= self.prepared_count
         self.prepared_count, self._prepared, self._prepared_state, self._prepared_offsets = 0, _NO_MESSAGES, None, ()
 
     def _next_rows(
@@ -798,6 +814,11 @@ class Fetcher:
                 if fetch is None:
                     ready.pop(state, None)
                     continue
+                self.taken_bytes += fetch.stored_size
+                if fetch.is_mapped and state.session is not None:
+                    reads = state.session.mapped_reads.setdefault(state.topic_id, MappedReads(state.topic_id))
+                    reads.records += fetch.next_offset - position
+                    reads.size += fetch.stored_size
 
             stored = state.layout.project(columns).stored if as_table else None
             deserializers = None if as_table else self._deserializers
@@ -812,6 +833,7 @@ class Fetcher:
                 state.position = decoded.next_offset if end is None else min(decoded.next_offset, end)
                 continue
             stop = min(stop, start + max_rows)
+            self.taken_records += stop - start
             state.consumed_epoch = decoded.leader_epoch
             after = offsets[stop - 1] + 1
             if after < fetch.next_offset or after < state.mapped_end or state.fetches or state.session is None:

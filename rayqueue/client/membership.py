@@ -205,6 +205,7 @@ class GroupMembership:
         error: The permanent error with which the group has rejected the member. `leave` clears it.
         polled: The consumer sets this to True in every call that reads records. Any thread may set it.
         polling: The consumer keeps this True while such a call waits for records. Any thread may set it.
+        rebalances: The number of times that the coordinator has changed the assignment.
     """
 
     def __init__(
@@ -227,6 +228,7 @@ class GroupMembership:
         self.error: RayQueueError | None = None
         self.polled = False
         self.polling = False
+        self.rebalances = 0
 
         self._metadata = metadata
         self._network = metadata.network
@@ -592,6 +594,7 @@ class GroupMembership:
             for number in topic.partitions
         }
         if assignment != self._assignment or self.epoch != previous_epoch:
+            self.rebalances += assignment != self._assignment
             self._assignment, self._must_send_owned = assignment, True
             if not self.to_release():  # Otherwise `release` triggers the heartbeat.
                 self._heartbeat_now()

@@ -18,6 +18,7 @@ import msgspec
 from rayqueue.client.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
 from rayqueue.client.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch
 from rayqueue.client.metadata import ClusterMetadata
+from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
 from rayqueue.client.network import Channel, Connection
 from rayqueue.client.scheduler import Task, Timer
 from rayqueue.config.clients import ProducerConfig
@@ -108,6 +109,7 @@ class Sender:
     ) -> None:
         self.topics: dict[str, ProducerTopic] = {}
         self.error: RayQueueError | None = None
+        self._counters = ProducerCounters()
         self._config = config
         self._metadata = metadata
         self._network = metadata.network
@@ -461,7 +463,7 @@ class Sender:
                 self._send(request)
 
     def _send(self, request: InFlightRequest) -> None:
-        config, connection = self._config, request.connection
+        config, connection, counters = self._config, request.connection, self._counters
         memory = self._shared_memory.get(connection)
         headers, messages = [], []
         for queue, batch in request.batches:
@@ -479,8 +481,12 @@ class Sender:
                 batch.crc,
             )
             headers.append(header)
+            counters.batches += 1
+            counters.records += batch.record_count
+            counters.bytes += len(batch.message)
             if memory is None or type(batch.message) is bytes or not memory.refer(header, batch.message):
                 messages.append(batch.message)
+        counters.requests += 1
         self._in_flight[request] = None
         self._windows[connection] -= 1
         self._last_sent_at = request.sent_at
@@ -515,6 +521,12 @@ class Sender:
         accumulator, connection = self._accumulator, request.connection
         if not connection.closed:
             self._windows[connection] += 1
+        if type(response) is ProduceResponse:
+            counters, latency_s = self._counters, self._scheduler.now() - request.sent_at
+            counters.responses += 1
+            counters.latency_sum_s += latency_s
+            if latency_s > counters.latency_max_s:
+                counters.latency_max_s = latency_s
         batches, request.batches = request.batches, []
         for number, (queue, batch) in enumerate(batches):
             if batch.request is not request:
@@ -550,6 +562,7 @@ class Sender:
                 return
         elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
             batch.retries += 1
+            self._counters.retried_records += batch.record_count
             self._back_off(queue, error, self._scheduler.now())
             self.request_run()
             return
@@ -557,6 +570,25 @@ class Sender:
         state.fail(batch, fenced=isinstance(error, ProducerFenced))
         if self._identity is not None:
             self.abort(error)
+
+    def metrics(self) -> Metrics:
+        """Returns the result of `Producer.metrics`. This method does not need the lock."""
+        counters, accumulator = self._counters, self._accumulator
+        return {
+            "record-send-total": counters.records,
+            "record-retry-total": counters.retried_records,
+            "record-error-total": accumulator.failed_records,
+            "byte-total": counters.bytes,
+            "request-total": counters.requests,
+            "batch-size-avg": average(counters.bytes, counters.batches),
+            "records-per-request-avg": average(counters.records, counters.requests),
+            **latency_metrics("request-latency", counters.latency_sum_s, counters.latency_max_s, counters.responses),
+            "requests-in-flight": len(self._in_flight),
+            "buffer-total-bytes": self._config.buffer_memory,
+            "buffer-available-bytes": accumulator.available_memory,
+            "waiting-threads": len(accumulator.memory_waiters),
+            "connection-count": len(self._network.connections),
+        }
 
     # Failures
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from rayqueue.console import export, messages, query, sampler, security, views
+from rayqueue.console import export, messages, prometheus, query, sampler, security, views
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
 
@@ -23,6 +23,7 @@ def create_app(context: ConsoleContext) -> web.Application:
     app[CONTEXT] = context
     security.setup(app)
     sampler.setup(app)
+    prometheus.setup(app)
     messages.setup(app)
     export.setup(app)
     query.setup(app)

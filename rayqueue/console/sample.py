@@ -181,11 +181,11 @@ class Sample:
         return max(known, default=0.0) if self.groups_complete and len(known) == len(self.groups) else None
 
     def describe_topic(self, name: str) -> TopicDescription:
-        """Returns what `AdminClient.describe_topic` returns, except for the paths of the logs.
+        """Returns what `AdminClient.describe_topic` returns, with opaque extension types and without the paths.
 
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
         """
         if name not in self.topics:
             raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
-        return descriptions.describe_topic(self.topics[name].info, self.logs)
+        return descriptions.describe_topic(self.topics[name].info, self.logs, resolve_types=False)

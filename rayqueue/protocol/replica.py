@@ -29,6 +29,7 @@ Int32 = Annotated[int, msgspec.Meta(ge=-1, le=2**31 - 1)]
 Int64 = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
 UInt16 = Annotated[int, msgspec.Meta(ge=0, le=2**16 - 1)]
 UInt32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 
 # Producing
 
@@ -138,6 +139,14 @@ class FetchPartition(msgspec.Struct, array_like=True):
     end: int = -1
 
 
+class MappedReads(msgspec.Struct, array_like=True):
+    """The records and bytes that a consumer has read from the mapped segments of a topic since its last report."""
+
+    topic_id: TopicId
+    records: UInt48 = 0
+    size: UInt48 = 0
+
+
 class FetchRequest(msgspec.Struct, array_like=True):
     """Updates the connection's fetch session. The response to an empty request is a part for the subscription `PING`.
 
@@ -145,11 +154,13 @@ class FetchRequest(msgspec.Struct, array_like=True):
         add: The subscriptions to start.
         remove: The ids of the subscriptions to end.
         credit: The number of additional bytes that the server may send, counted after decompression.
+        mapped_reads: The reads that the server cannot see, for its metrics.
     """
 
     add: LongList[FetchPartition]
     remove: LongList[int]
     credit: int
+    mapped_reads: ShortList[MappedReads] = []
 
 
 class FetchPart(msgspec.Struct, array_like=True, gc=False):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -28,6 +29,7 @@ from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty, encode
 from rayqueue.protocol.batches import Entries, decode, unpack_entries
+from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.replication.partition import DelayedProduce
 from rayqueue.replication.replica_manager import ReplicaManager
@@ -97,7 +99,10 @@ class ProduceSession:
         frames: list[Buffer] = []
         while self._in_flight and not self._in_flight[0][1].remaining:
             correlation_id, delayed, started_s = self._in_flight.popleft()
-            self._durations.observe(perf_counter() - started_s)
+            # This is `Histogram.observe`, without the cost of a call on the record path.
+            duration_s = perf_counter() - started_s
+            self._durations.counts[bisect_left(BUCKETS_S, duration_s)] += 1
+            self._durations.sum_s += duration_s
             self._connection.request_finished()
             if delayed.acks != 0:
                 header = framing.RESPONSE_HEADER.pack(correlation_id, 0)

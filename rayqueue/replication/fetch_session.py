@@ -339,11 +339,13 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
     ) -> None:
         """Applies a request of the consumer."""
+        for reads in request.mapped_reads:
+            self.manager.count_mapped_reads(reads)
         if len(request.add) > SUBSCRIPTIONS_PER_STEP or len(request.remove) > SUBSCRIPTIONS_PER_STEP:
             connection.pause_reading()  # Later requests must not overtake this one.
             self.context.spawn(self._handle_in_steps(request))
             return
-        if not (request.add or request.remove or request.credit):
+        if not (request.add or request.remove or request.credit or request.mapped_reads):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
         self.remove(request.remove)
         for wanted in request.add:

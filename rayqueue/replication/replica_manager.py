@@ -41,7 +41,7 @@ from rayqueue.protocol.batch_header import COMPRESSION_MASK
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.ipc import declared_decompressed_size
 from rayqueue.protocol.metrics import ReplicaMetrics
-from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, ProduceBatch
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, MappedReads, ProduceBatch
 from rayqueue.protocol.schemas import deserialize_schema
 from rayqueue.replication.context import ReplicaContext, TokenBucket
 from rayqueue.replication.controller_channel import CallController, ControllerChannel, PartitionKey
@@ -60,6 +60,7 @@ MAX_INLINE_VALIDATION_BYTES = 4 << 20
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
 CLEANER_RETRY_S = 60.0
+COUNTER_MODULUS = 1 << 62
 
 # A file name has at most 255 bytes, and a topic name can have 249.
 MAX_TOPIC_NAME_IN_PATH = 150
@@ -490,10 +491,19 @@ class ReplicaManager:
         partitions = list(self.partitions.values())
         return [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
 
-    def metrics(self) -> ReplicaMetrics:
+    def count_mapped_reads(self, reads: MappedReads) -> None:
+        """Adds what a consumer has read from the files to the traffic of the topic, unless that has been deleted."""
+        if (topic := self._topics.get(reads.topic_id)) is not None:
+            # A client chooses these numbers, and must not be able to make the counters too large to encode.
+            topic.traffic.records_out = (topic.traffic.records_out + reads.records) % COUNTER_MODULUS
+            topic.traffic.bytes_out = (topic.traffic.bytes_out + reads.size) % COUNTER_MODULUS
+
+    async def metrics(self) -> ReplicaMetrics:
         """Returns the counters, and describes the logs that this process leads according to the metadata."""
         broker_id, logs, log_bytes = self.context.broker_id, [], 0
-        for key, partition in self.partitions.items():
+        for number, (key, partition) in enumerate(list(self.partitions.items()), 1):
+            if not number % PARTITIONS_PER_STEP:
+                await asyncio.sleep(0)
             if (log := partition.log) is not None:
                 size = log.size_bytes
                 log_bytes += size

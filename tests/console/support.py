@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
+from prometheus_client.parser import text_string_to_metric_families
+
 TIMEOUT_S = 30
 
 
@@ -75,3 +77,25 @@ class Api:
             connection.request(method, path, None if body is None else json.dumps(body), defaults | dict(headers or {}))
             with connection.getresponse() as response:
                 yield response
+
+
+class Scrape:
+    """The series of one response of `/metrics`."""
+
+    def __init__(self, api: Api) -> None:
+        response = api.get("/metrics")
+        assert response.status == 200, response.body
+        families = text_string_to_metric_families(response.body.decode())
+        self._series = [series for family in families for series in family.samples]
+
+    def values(self, name: str, **labels: object) -> list[float]:
+        """Returns the values of the series that have these labels."""
+        wanted = {label: str(value) for label, value in labels.items()}.items()
+        return [series.value for series in self._series if series.name == name and wanted <= series.labels.items()]
+
+    def value(self, name: str, **labels: object) -> float:
+        (value,) = self.values(name, **labels)
+        return value
+
+    def total(self, name: str, **labels: object) -> float:
+        return sum(self.values(name, **labels))

@@ -1,0 +1,120 @@
+# Alert rules for rayqueue. docs/monitoring.md explains what to do for each alert.
+groups:
+  - name: rayqueue
+    rules:
+      - alert: RayqueueMetricsUnavailable
+        expr: max by (job) (up{job=~"rayqueue.*"}) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus cannot scrape the console, so no other alert can fire."
+
+      - alert: RayqueueNoActiveCoordinator
+        expr: rayqueue_active_coordinator == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No coordinator is active, so failed leaders are not replaced."
+
+      - alert: RayqueuePartitionsOffline
+        expr: rayqueue_offline_partitions > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partitions can be neither read nor written."
+
+      - alert: RayqueuePartitionsBelowMinIsr
+        expr: rayqueue_under_min_isr_partitions > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partitions reject writes with acks=all."
+
+      - alert: RayqueueUncleanElection
+        expr: rayqueue_unclean_partitions > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partitions may have lost acknowledged records."
+
+      - alert: RayqueueBrokerDown
+        expr: rayqueue_broker_up == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Broker {{ $labels.broker }} is offline."
+
+      - alert: RayqueueProcessDown
+        expr: rayqueue_process_up == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The process {{ $labels.process }} is not running."
+
+      - alert: RayqueuePartitionsUnderReplicated
+        expr: rayqueue_under_replicated_partitions > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} partitions have a replica that is out of sync."
+
+      - alert: RayqueueCorruptReplica
+        expr: rayqueue_suspect_partitions > 0 or rayqueue_quarantined_replicas > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replica has found corrupt or missing data."
+
+      - alert: RayqueueIsrUnstable
+        expr: |
+          sum by (job) (changes(rayqueue_isr_shrinks_total[15m]))
+          / count by (job) (rayqueue_isr_shrinks_total) > 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Replicas keep falling out of sync."
+
+      - alert: RayqueueDiskAlmostFull
+        expr: rayqueue_disk_free_bytes / rayqueue_disk_size_bytes < 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Broker {{ $labels.broker }} has {{ $value | humanizePercentage }} of its disk space left."
+
+      - alert: RayqueueProduceLatencyHigh
+        expr: |
+          histogram_quantile(0.99, sum by (job, process, le) (
+            rate(rayqueue_request_duration_seconds_bucket{request="Produce"}[5m])
+          )) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Produce requests to {{ $labels.process }} take up to {{ $value | humanizeDuration }}."
+
+      - alert: RayqueueEventLoopSlow
+        expr: histogram_quantile(0.99, rate(rayqueue_event_loop_delay_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The event loop of {{ $labels.process }} stalls for up to {{ $value | humanizeDuration }}."
+
+      - alert: RayqueueConsumerGroupBehind
+        expr: |
+          rayqueue_consumergroup_lag_seconds > 300
+          and on (job, consumergroup) kafka_consumergroup_members > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Group {{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."

@@ -1,0 +1,413 @@
+"""Serves the latest sample at `/metrics`, in the text format of Prometheus.
+
+The `kafka_` metrics have the names and labels of kafka_exporter, so that its dashboards work. A figure that is unknown
+has no series. The counters are those of the processes, so they survive a restart of the console.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any
+
+from aiohttp import web
+from prometheus_client import Metric, generate_latest
+
+from rayqueue.actors.actor import wall_ms
+from rayqueue.client.descriptions import GroupOffset
+from rayqueue.cluster_status import PartitionStatus
+from rayqueue.console.sample import BrokerSample, Sample, add_known
+from rayqueue.console.sampler import SAMPLER
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+_BOUNDS = [*map(str, BUCKETS_S), "+Inf"]
+
+# The label values of a series, and its value or None.
+Row = tuple[tuple[object, ...], float | Histogram | None]
+Rows = Iterable[Row]
+
+
+@dataclass(frozen=True)
+class Family:
+    """The declaration of a metric. The reference in the documentation is generated from these.
+
+    Attributes:
+        type: "gauge", "counter" or "histogram".
+        rows: Returns the series of a sample.
+    """
+
+    name: str
+    type: str
+    labels: tuple[str, ...]
+    help: str
+    rows: Callable[[Sample], Rows]
+
+
+@dataclass(frozen=True)
+class _Collector:
+    """Passes the series of one metric to prometheus_client."""
+
+    family: Family
+    rows: Rows
+
+    def collect(self) -> list[Metric]:
+        """Returns the metric with the series whose value is known."""
+        name = self.family.name
+        metric = Metric(name.removesuffix("_total"), self.family.help, self.family.type)
+        for values, value in self.rows:
+            if value is None:
+                continue
+            labels = dict(zip(self.family.labels, map(str, values), strict=True))
+            if not isinstance(value, Histogram):
+                metric.add_sample(name, labels, value)
+                continue
+            for bound, count in zip(_BOUNDS, itertools.accumulate(value.counts), strict=True):
+                metric.add_sample(f"{name}_bucket", {**labels, "le": bound}, count)
+            metric.add_sample(f"{name}_count", labels, sum(value.counts))
+            metric.add_sample(f"{name}_sum", labels, value.sum_s)
+        return [metric]
+
+
+# Each of these functions declares a metric that has one series for each object of some kind.
+
+
+def _cluster(name: str, help: str, value: Callable[[Sample], float | None]) -> Family:
+    return Family(name, "gauge", (), help, lambda sample: [((), value(sample))])
+
+
+def _broker(name: str, help: str, value: Callable[[BrokerSample], float | None]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        return (((broker.description.broker_id,), value(broker)) for broker in sample.brokers)
+
+    return Family(name, "gauge", ("broker",), help, rows)
+
+
+def _partition(name: str, help: str, value: Callable[[PartitionStatus], float]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        return (((t.name, p.partition), value(p)) for t in sample.status.topics for p in t.partitions)
+
+    return Family(name, "gauge", ("topic", "partition"), help, rows)
+
+
+def _partition_count(name: str, help: str, matches: Callable[[PartitionStatus], object]) -> Family:
+    def count(sample: Sample) -> int:
+        return sum(1 for topic in sample.status.topics for partition in topic.partitions if matches(partition))
+
+    return _cluster(name, help, count)
+
+
+def _log(name: str, help: str, attribute: str) -> Family:
+    def rows(sample: Sample) -> Rows:
+        return ((key, getattr(log, attribute)) for key, log in sample.logs.items() if not isinstance(log, str))
+
+    return Family(name, "gauge", ("topic", "partition"), help, rows)
+
+
+def _offset(name: str, help: str, value: Callable[[GroupOffset], float | None]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        for group_id, group in sample.groups.items():
+            for offset in group.description.offsets:
+                yield (group_id, offset.topic, offset.partition), value(offset)
+
+    return Family(name, "gauge", ("consumergroup", "topic", "partition"), help, rows)
+
+
+def _subscription(name: str, help: str, value: Callable[[list[GroupOffset]], float | None]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        for group_id, group in sample.groups.items():
+            for topic, offsets in itertools.groupby(group.description.offsets, attrgetter("topic")):
+                yield (group_id, topic), value(list(offsets))
+
+    return Family(name, "gauge", ("consumergroup", "topic"), help, rows)
+
+
+def _process(name: str, kind: str, labels: tuple[str, ...], help: str, own: Callable[[ProcessMetrics], Rows]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        for process, metrics in sample.processes.items():
+            for values, value in own(metrics) if metrics else ():
+                yield (process.name, *values), value
+
+    return Family(name, kind, ("process", *labels), help, rows)
+
+
+def _replicas(sample: Sample) -> Iterator[tuple[tuple[int, str], ReplicaMetrics]]:
+    for process, metrics in sample.processes.items():
+        if metrics is not None and metrics.replica is not None:
+            yield (process.member_id, process.name), metrics.replica
+
+
+def _replica(name: str, kind: str, help: str, attribute: str) -> Family:
+    def rows(sample: Sample) -> Rows:
+        return ((values, getattr(replica.counters, attribute)) for values, replica in _replicas(sample))
+
+    return Family(name, kind, ("broker", "process"), help, rows)
+
+
+def _traffic(attribute: str, help: str) -> Family:
+    def rows(sample: Sample) -> Rows:
+        names = {topic.info.topic_id: name for name, topic in sample.topics.items()}
+        for values, replica in _replicas(sample):
+            for topic_id, traffic in replica.traffic.items():
+                if topic_id in names:
+                    yield (*values, names[topic_id]), getattr(traffic, attribute)
+
+    return Family(f"rayqueue_{attribute}_total", "counter", ("broker", "process", "topic"), help, rows)
+
+
+def _largest_lag_s(offsets: list[GroupOffset]) -> float | None:
+    known = [offset.lag_s for offset in offsets if offset.lag_s is not None]
+    return max(known) if len(known) == len(offsets) else None
+
+
+def _quarantined_replicas(sample: Sample) -> Rows:
+    return (((p.member_id,), one.disk.quarantined) for p, one in sample.processes.items() if one and one.disk)
+
+
+KAFKA_FAMILIES = (
+    _cluster(
+        "kafka_brokers",
+        "Number of brokers that are online.",
+        lambda sample: sum(broker.description.alive for broker in sample.brokers),
+    ),
+    Family(
+        "kafka_broker_info",
+        "gauge",
+        ("id", "address"),
+        "Always 1, for each broker that is online.",
+        lambda sample: (
+            ((one.broker_id, format_address(one.host, one.port)), 1)
+            for broker in sample.brokers
+            if (one := broker.description).alive
+        ),
+    ),
+    Family(
+        "kafka_topic_partitions",
+        "gauge",
+        ("topic",),
+        "Number of partitions of the topic.",
+        lambda sample: (((topic.name,), len(topic.partitions)) for topic in sample.status.topics),
+    ),
+    _log("kafka_topic_partition_current_offset", "Offset after the last committed record.", "high_watermark"),
+    _log("kafka_topic_partition_oldest_offset", "First offset that is still available.", "log_start"),
+    _partition("kafka_topic_partition_leader", "Broker id of the leader, or -1 if there is none.", lambda p: p.leader),
+    _partition(
+        "kafka_topic_partition_leader_is_preferred",
+        "1 if the first replica is the leader, otherwise 0.",
+        lambda p: p.leader == p.replicas[0],
+    ),
+    _partition("kafka_topic_partition_replicas", "Number of replicas.", lambda p: len(p.replicas)),
+    _partition("kafka_topic_partition_in_sync_replica", "Number of in-sync replicas.", lambda p: len(p.isr)),
+    _partition(
+        "kafka_topic_partition_under_replicated_partition",
+        "1 if a replica is out of sync, otherwise 0. Replicas that a reassignment is adding do not count.",
+        lambda p: p.under_replicated,
+    ),
+    Family(
+        "kafka_consumergroup_members",
+        "gauge",
+        ("consumergroup",),
+        "Number of members of the group.",
+        lambda sample: (((key,), len(group.description.members)) for key, group in sample.groups.items()),
+    ),
+    _offset(
+        "kafka_consumergroup_current_offset",
+        "Committed offset of the group, or -1 if it has not committed one.",
+        lambda offset: -1 if offset.committed is None else offset.committed,
+    ),
+    _offset(
+        "kafka_consumergroup_lag",
+        "Number of records after the committed offset. Without a committed offset, all records count.",
+        lambda offset: offset.lag,
+    ),
+)
+
+RAYQUEUE_FAMILIES = (
+    _cluster("rayqueue_healthy", "1 if the cluster has no problem, otherwise 0.", lambda s: s.status.healthy),
+    _cluster(
+        "rayqueue_sample_age_seconds",
+        "Time since the console collected the figures in this response.",
+        lambda sample: max(0, wall_ms() - sample.time_ms) / 1000,
+    ),
+    _cluster(
+        "rayqueue_active_coordinator",
+        "1 if an active coordinator responded. Otherwise 0, and the brokers, leaders and replicas may be outdated.",
+        lambda sample: sample.status.coordinator_epoch >= 0,
+    ),
+    _cluster(
+        "rayqueue_consumergroups_complete",
+        "1 if all group coordinators responded. Otherwise 0, and the series of some groups may be missing.",
+        lambda sample: sample.groups_complete,
+    ),
+    Family(
+        "rayqueue_process_up",
+        "gauge",
+        ("process", "role"),
+        "1 if the process responded and is running, otherwise 0.",
+        lambda sample: (
+            ((process.name, process.role), metrics is not None and metrics.state == "running")
+            for process, metrics in sample.processes.items()
+        ),
+    ),
+    _broker("rayqueue_broker_up", "1 if the broker is online, or 0 if it is fenced.", lambda b: b.description.alive),
+    _broker("rayqueue_broker_leaders", "Number of partitions that the broker leads.", lambda b: b.description.leads),
+    _broker("rayqueue_broker_replicas", "Number of replicas on the broker.", lambda b: b.description.replicas),
+    _partition_count(
+        "rayqueue_offline_partitions", "Number of partitions that can be neither read nor written.", lambda p: p.offline
+    ),
+    _partition_count(
+        "rayqueue_under_min_isr_partitions",
+        "Number of partitions below min.insync.replicas, which reject writes with acks=all.",
+        lambda p: p.under_min_isr,
+    ),
+    _partition_count(
+        "rayqueue_under_replicated_partitions",
+        "Number of partitions with a replica that is out of sync.",
+        lambda p: p.under_replicated,
+    ),
+    _partition_count(
+        "rayqueue_unclean_partitions",
+        "Number of partitions whose leader was chosen in an unclean election.",
+        lambda p: p.unclean,
+    ),
+    _partition_count(
+        "rayqueue_suspect_partitions",
+        "Number of partitions with a replica that found corrupt or missing data and has not recovered yet.",
+        lambda p: p.suspect,
+    ),
+    _partition_count(
+        "rayqueue_reassigning_partitions", "Number of partitions that are being reassigned.", lambda p: p.reassigning
+    ),
+    Family(
+        "rayqueue_offline_replicas",
+        "gauge",
+        ("broker",),
+        "Number of replicas whose replica actor is fenced or cannot open the log.",
+        lambda sample: (((broker_id,), count) for broker_id, count in sample.offline_replicas.items()),
+    ),
+    Family(
+        "rayqueue_quarantined_replicas",
+        "gauge",
+        ("broker",),
+        "Number of corrupt logs that the broker keeps until it has replicated the partition again.",
+        _quarantined_replicas,
+    ),
+    _replica(
+        "rayqueue_leader_elections_total",
+        "counter",
+        "Elections that the replica actor has won for a partition.",
+        "elections",
+    ),
+    _replica(
+        "rayqueue_isr_shrinks_total",
+        "counter",
+        "Replicas that left the ISR of a partition that the replica actor leads.",
+        "isr_shrinks",
+    ),
+    _replica(
+        "rayqueue_isr_expands_total",
+        "counter",
+        "Replicas that joined the ISR of a partition that the replica actor leads.",
+        "isr_expands",
+    ),
+    _traffic("records_in", "Records that producers have written."),
+    _traffic("bytes_in", "Stored bytes of the batches that producers have written."),
+    _traffic("records_out", "Records that consumers have fetched, including mapped reads."),
+    _traffic("bytes_out", "Bytes of the batches that consumers have fetched, including mapped reads."),
+    _subscription(
+        "rayqueue_consumergroup_lag_records",
+        "Total lag of the group in the topic.",
+        lambda offsets: add_known(offset.lag for offset in offsets),
+    ),
+    _subscription(
+        "rayqueue_consumergroup_lag_seconds",
+        "Age of the oldest record of the topic that the group has not committed, or 0 without lag.",
+        _largest_lag_s,
+    ),
+    _process(
+        "rayqueue_request_duration_seconds",
+        "histogram",
+        ("protocol", "request"),
+        "Time from the arrival of a request to its response. The protocol is native or kafka.",
+        lambda metrics: (
+            ((protocol, name), durations)
+            for protocol, by_name in metrics.requests.items()
+            for name, durations in by_name.items()
+        ),
+    ),
+    _replica(
+        "rayqueue_fsync_duration_seconds",
+        "histogram",
+        "Time to flush a log to disk, including the wait for a disk thread.",
+        "flushes",
+    ),
+    _process(
+        "rayqueue_event_loop_delay_seconds",
+        "histogram",
+        (),
+        "Time by which a periodic timer on the event loop was late.",
+        lambda metrics: [((), metrics.loop_delay)],
+    ),
+    _process(
+        "rayqueue_connections",
+        "gauge",
+        ("peer",),
+        "Number of accepted connections. The peer is a native client, a kafka client or a member of the cluster.",
+        lambda metrics: (((peer,), count) for peer, count in metrics.connections.items()),
+    ),
+    Family(
+        "rayqueue_topic_size_bytes",
+        "gauge",
+        ("topic",),
+        "Size of the topic on its leaders.",
+        lambda sample: (((name,), topic.size) for name, topic in sample.topics.items()),
+    ),
+    _broker("rayqueue_log_size_bytes", "Size of all replicas on the broker.", lambda b: b.log_bytes),
+    _broker("rayqueue_disk_free_bytes", "Free space on the broker's file system.", lambda b: b.disk_free_bytes),
+    _broker("rayqueue_disk_size_bytes", "Capacity of the broker's file system.", lambda b: b.disk_total_bytes),
+)
+
+
+class Renderer:
+    """Converts samples to the text format. One thread at a time may use it, because a sample never changes.
+
+    Formatting dominates the time of a scrape, so the text of a metric is reused for as long as its series are the same.
+    """
+
+    def __init__(self) -> None:
+        self._rendered: dict[str, tuple[list[Row], bytes]] = {}
+
+    def render(self, sample: Sample) -> bytes:
+        """Returns all metrics of a sample."""
+        return b"".join(self._render(family, sample) for family in (*KAFKA_FAMILIES, *RAYQUEUE_FAMILIES))
+
+    def _render(self, family: Family, sample: Sample) -> bytes:
+        rows = list(family.rows(sample))
+        if family.name not in self._rendered or self._rendered[family.name][0] != rows:
+            collector: Any = _Collector(family, rows)
+            self._rendered[family.name] = rows, generate_latest(collector)
+        return self._rendered[family.name][1]
+
+
+def setup(app: web.Application) -> None:
+    """Adds the route `/metrics`."""
+    renderer = Renderer()
+    # With a thread of their own, scrapes neither overlap nor wait for the console's other work.
+    thread = ThreadPoolExecutor(1, "metrics")
+
+    async def scrape(request: web.Request) -> web.Response:
+        sample = await request.app[SAMPLER].sample()
+        body = await asyncio.get_running_loop().run_in_executor(thread, renderer.render, sample)
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
+
+    async def close(_: web.Application) -> None:
+        thread.shutdown(wait=False, cancel_futures=True)
+
+    app.router.add_get("/metrics", scrape)
+    app.on_cleanup.append(close)

@@ -1,0 +1,152 @@
+"""A real Prometheus scrapes a cluster on Ray with the files in `examples/monitoring/`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+
+import rayqueue
+from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
+from rayqueue.testing import wait_until
+from tests.console.support import Api, Scrape
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples" / "monitoring"
+TOKEN = "the-token-of-the-monitored-cluster"
+VARIABLES = {"$job": "rayqueue", "$topic": ".*", "$group": ".*", "$__rate_interval": "1m"}
+
+needs_prometheus = pytest.mark.skipif(
+    not (shutil.which("prometheus") and shutil.which("promtool")),
+    reason="prometheus and promtool are not on the PATH. .ci/install-programs installs them.",
+)
+
+
+def alert_rules() -> list[dict[str, Any]]:
+    return [
+        rule for group in yaml.safe_load((EXAMPLES / "alerts.yml").read_text())["groups"] for rule in group["rules"]
+    ]
+
+
+def dashboard_queries() -> list[str]:
+    dashboard = json.loads((EXAMPLES / "grafana-dashboard.json").read_text())
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    for variable in dashboard["templating"]["list"]:
+        if found := re.fullmatch(r"label_values\((.+), (\w+)\)", variable["query"]):
+            queries.append(f'label_replace({found[1]}, "found", "yes", "{found[2]}", ".+")')
+    return [re.sub(r"\$\w+", lambda name: VARIABLES[name[0]], query) for query in queries]
+
+
+def promtool(*arguments: object, stdin: bytes = b"") -> None:
+    result = subprocess.run(["promtool", *map(str, arguments)], input=stdin, capture_output=True)
+    assert result.returncode == 0, (result.stdout + result.stderr).decode()
+
+
+@contextlib.contextmanager
+def run_prometheus(directory: Path, console_url: str) -> Iterator[Api]:
+    """Runs Prometheus with the example files. Only the target and the intervals differ."""
+    config = yaml.safe_load((EXAMPLES / "prometheus.yml").read_text())
+    config["global"] = {"scrape_interval": "1s", "evaluation_interval": "500ms"}
+    config["scrape_configs"][0]["static_configs"][0]["targets"] = [urlsplit(console_url).netloc]
+    rules = [{**rule, "for": "1s"} for rule in alert_rules()]
+    (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
+    (directory / "alerts.yml").write_text(yaml.safe_dump({"groups": [{"name": "rayqueue", "rules": rules}]}))
+    (directory / "rayqueue-token").write_text(TOKEN + "\n")
+    promtool("check", "config", directory / "prometheus.yml")
+    with socket.create_server(("127.0.0.1", 0)) as reserved:
+        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+    options = {"config.file": "prometheus.yml", "storage.tsdb.path": "data", "web.listen-address": address}
+    api = Api(f"http://{address}")
+
+    def is_ready() -> bool:
+        assert process.poll() is None, "Prometheus has exited."
+        try:
+            return api.get("/-/ready").status == 200
+        except ConnectionError:
+            return False
+
+    with subprocess.Popen(["prometheus", *(f"--{k}={v}" for k, v in options.items())], cwd=directory) as process:
+        try:
+            wait_until(is_ready, description="Prometheus")
+            yield api
+        finally:
+            process.kill()
+
+
+def query(prometheus: Api, expression: str) -> list[dict[str, Any]]:
+    response = prometheus.get("/api/v1/query", query=expression)
+    assert response.status == 200, (expression, response.body)
+    return response.json()["data"]["result"]
+
+
+def firing(prometheus: Api) -> set[tuple[str, str | None]]:
+    alerts = prometheus.get("/api/v1/alerts").json()["data"]["alerts"]
+    return {(one["labels"]["alertname"], one["labels"].get("broker")) for one in alerts if one["state"] == "firing"}
+
+
+def test_alerts_are_documented_and_use_existing_metrics() -> None:
+    guide = (ROOT / "docs" / "monitoring.md").read_text()
+    names = {family.name for family in (*KAFKA_FAMILIES, *RAYQUEUE_FAMILIES)}
+    for rule in alert_rules():
+        assert f"`{rule['alert']}`" in guide
+        assert {name.removesuffix("_bucket") for name in re.findall(r"\b(?:rayqueue|kafka)_\w+", rule["expr"])} <= names
+
+
+@needs_prometheus
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+@pytest.mark.usefixtures("ray_connection")
+def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
+    promtool("check", "rules", EXAMPLES / "alerts.yml")
+    config = {"token": TOKEN, "num.replica.actors": 1, "offsets.topic.num.partitions": 2}
+    with rayqueue.testing.cluster(brokers=3, config=config, console=True) as cluster:
+        settings = {"bootstrap_servers": cluster.bootstrap_servers, "token": TOKEN}
+        url = wait_until(lambda: cluster.console_url, description="the console")
+        with (
+            run_prometheus(tmp_path, url) as prometheus,
+            rayqueue.AdminClient(**settings) as admin,
+            rayqueue.Producer(**settings) as producer,
+            rayqueue.Consumer(group_id="stats", auto_offset_reset="earliest", **settings) as consumer,
+        ):
+            admin.create_topic("clicks", 3, 3, config={"flush.messages": 1})
+            consumer.subscribe(["clicks"])
+            without_data = dashboard_queries()
+
+            def all_queries_have_data() -> bool:
+                producer.produce("clicks", b"click").result()
+                consumer.poll(1.0)
+                for expression in list(without_data):
+                    if any(series["value"][1] != "NaN" for series in query(prometheus, expression)):
+                        without_data.remove(expression)
+                return not without_data
+
+            wait_until(all_queries_have_data, 60, "data for every query of the dashboard")
+            console = Api(url, TOKEN)
+            assert Api(url).get("/metrics").status == 401
+            promtool("check", "metrics", stdin=console.get("/metrics").body)
+            wait_until(lambda: Scrape(console).value("rayqueue_healthy") and cluster.status().healthy)
+            assert ("RayqueueBrokerDown", "2") not in firing(prometheus)
+
+            def alerts_fire() -> bool:
+                # Ray restarts the processes within seconds, so they are killed for as long as it takes.
+                for process in cluster.status().processes:
+                    if process.broker_id == 2 and process.pid:
+                        with contextlib.suppress(ProcessLookupError):
+                            os.kill(process.pid, signal.SIGKILL)
+                return firing(prometheus) >= {("RayqueueBrokerDown", "2"), ("RayqueuePartitionsUnderReplicated", None)}
+
+            wait_until(alerts_fire, 60, "the alerts")
+            groups = prometheus.get("/api/v1/rules").json()["data"]["groups"]
+            assert {rule["health"] for group in groups for rule in group["rules"]} == {"ok"}
