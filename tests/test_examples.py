@@ -24,12 +24,12 @@ ROOT = Path(__file__).parent.parent
 class Demo:
     """A run of `rayqueue demo`. Every process that it starts inherits a marker in its environment."""
 
-    def __init__(self, temporary_directory: Path) -> None:
+    def __init__(self, temporary_directory: Path, *options: str) -> None:
         self._marker = uuid.uuid4().hex
         self._directory = temporary_directory
         environment = {"DEMO_MARKER": self._marker, "TMPDIR": str(temporary_directory), "RAY_TMPDIR": "/tmp"}
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "rayqueue", "demo"],
+            [sys.executable, "-m", "rayqueue", "demo", *options],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -46,8 +46,8 @@ class Demo:
 
 
 @pytest.fixture
-def demo(tmp_path: Path) -> Iterator[Demo]:
-    demo = Demo(tmp_path)
+def demo(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Demo]:
+    demo = Demo(tmp_path, *getattr(request, "param", ()))
     with demo.process:
         yield demo
         demo.process.kill()
@@ -73,6 +73,19 @@ def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 128 + number, output
     assert "Traceback" not in output
+    demo.assert_cleaned_up()
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("demo", [["--console"]], indirect=True)
+def test_demo_with_the_console_runs_until_ctrl_c(demo: Demo) -> None:
+    assert any("http://" in line for line in demo.process.stdout)
+    for _ in ("leader", "consumer"):
+        assert any("kill -9" in line for line in demo.process.stdout)
+    demo.process.send_signal(signal.SIGINT)
+    output, _ = demo.process.communicate()
+    assert demo.process.returncode == 0 and "Traceback" not in output, output
     demo.assert_cleaned_up()
 
 

@@ -44,7 +44,6 @@ log = logging.getLogger("rayqueue.cluster")
 
 POLL_INTERVAL_S = 0.05
 START_TIMEOUT_S = 90.0
-CONSOLE_TIMEOUT_S = 30.0
 # The limit for one attempt to get the overview. The active coordinator may hang and be replaced in the meantime.
 OVERVIEW_ATTEMPT_S = 2.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
@@ -374,9 +373,9 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
 
 
 @on_cluster
-def wait_for_console(name: str) -> str | None:
+def wait_for_console(name: str, timeout_s: float = START_TIMEOUT_S) -> str | None:
     """Waits until the console is running and returns its URL. Returns None if the console is disabled."""
-    deadline, monitor = time.monotonic() + CONSOLE_TIMEOUT_S, _StartMonitor()
+    deadline, monitor = time.monotonic() + timeout_s, _StartMonitor()
     while (cluster := overview(name)).console_broker is not None:
         actor = console_name(name, cluster.console_broker)
         report = ray_actors.reports(ray_actors.find_each([actor])).get(actor)
@@ -385,7 +384,7 @@ def wait_for_console(name: str) -> str | None:
         if report and (error := monitor.error(actor, report)):
             raise error
         if time.monotonic() > deadline:
-            raise RequestTimeout(f"The console is not running after {CONSOLE_TIMEOUT_S:g} s. See 'rayqueue status'.")
+            raise RequestTimeout(f"The console is not running after {timeout_s:g} s. See 'rayqueue status'.")
         time.sleep(4 * POLL_INTERVAL_S)
     return None
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 KAFKA_PORT = 9092
 OVERVIEW_TIMEOUT_S = 5.0
+CONSOLE_TIMEOUT_S = 20.0
 MAX_PARTITION_ERRORS = 5
 
 
@@ -151,8 +152,10 @@ def start(
 
 
 def _print_started(cluster: Cluster, as_json: bool) -> None:
+    from rayqueue.actors.deployment.lifecycle import wait_for_console
+
     try:
-        console_url = cluster.console_url
+        console_url = wait_for_console(cluster.name, CONSOLE_TIMEOUT_S)
     except RayQueueError as error:  # The cluster works without its console.
         console_url = None
         output.info(f"Warning: {error}")

@@ -46,13 +46,13 @@ class LivePipeline:
 
     def run(self) -> None:
         """Runs until it is interrupted. Raises the exception of any service that fails."""
-        console = self._console
+        console, url = self._console, self._cluster.console_url
         try:
             self._start("source", send_forever)
             self._start("delays", write_delays_forever)
             for name in WORKERS:
                 self._start(name, services.process_flights, name)
-            console.print(f"\nThe console is at [bold]{self._cluster.console_url}[/]")
+            console.print(f"\nThe console is at [bold]{url}[/]")
             console.print(f"A process fails or returns every {EVENT_INTERVAL_S:.0f} seconds. Press Ctrl-C to stop.\n")
             events = self._events()
             while True:

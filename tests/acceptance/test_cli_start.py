@@ -59,11 +59,12 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     assert str(data_dir) in started.stdout
     assert started.stderr, "progress goes to standard error"
 
+    console_url = user.run(*COMMAND, "console", "--no-browser").stdout.strip()
+    assert console_url in started.stdout or "Warning" in started.stderr
     user.json("topic", "create", "events")
     user.run(sys.executable, "-c", PROGRAM)
     assert max(map(len, user.run(*COMMAND, "status").stdout.replace(str(data_dir), "").splitlines())) <= 100
     status = user.json("status")
-    assert status["console_url"] in started.stdout
     node_ids = {p["kafka_node_id"]: p["slot"] for p in status["processes"] if p["role"] == "replica"}
     assert node_ids[0] == 0 and all(node_id == 10_000 * slot for node_id, slot in node_ids.items())
     assert user.json("doctor")["healthy"]
@@ -73,6 +74,6 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     assert advice[:2] == ["rayqueue", "start"]
     restarted = user.json(*advice[1:])
     assert (restarted["data_dir"], restarted["bootstrap_servers"]) == (str(data_dir), status["bootstrap_servers"])
-    assert restarted["console_url"] == status["console_url"]
+    assert restarted["console_url"] in (console_url, None)  # A slow console is only reported in a warning.
     assert user.json("topic", "consume", "events", "-e")["value"] == "hello"
     assert user.json("topic", "describe", "events")["configs"]["retention.ms"]["value"] == str(30 * 86_400_000)
