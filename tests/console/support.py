@@ -13,7 +13,7 @@ from urllib.parse import urlencode, urlsplit
 
 from prometheus_client.parser import text_string_to_metric_families
 
-TIMEOUT_S = 30
+TIMEOUT_S = 55  # Longer than the limit of a query.
 
 
 @dataclass
