@@ -526,13 +526,13 @@ def _resolved_schema(topic: TopicInfo) -> pa.Schema | None:
     return pa.schema([resolve(ColumnType(f), pickled_values=True, pickled_metadata=False).field for f in schema])
 
 
-def describe_topic(topic: TopicInfo, logs: Logs, resolve_types: bool = True) -> TopicDescription:
-    """Combines a topic's metadata with the state of its logs. A server must not resolve the extension types."""
+def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
+    """Combines a topic's metadata with the state of its logs."""
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id.hex(),
         partitions=[describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
-        schema=_resolved_schema(topic) if resolve_types else user_schema(topic),
+        schema=_resolved_schema(topic),
         key_column=topic.key_column or None,
         configs=dict(sorted(topic.configs.items())),
         overrides=sorted(topic.overrides),

@@ -197,11 +197,6 @@ KAFKA_FAMILIES = (
     _log("kafka_topic_partition_current_offset", "Offset after the last committed record.", "high_watermark"),
     _log("kafka_topic_partition_oldest_offset", "First offset that is still available.", "log_start"),
     _partition("kafka_topic_partition_leader", "Broker id of the leader, or -1 if there is none.", lambda p: p.leader),
-    _partition(
-        "kafka_topic_partition_leader_is_preferred",
-        "1 if the first replica is the leader, otherwise 0.",
-        lambda p: p.leader == p.replicas[0],
-    ),
     _partition("kafka_topic_partition_replicas", "Number of replicas.", lambda p: len(p.replicas)),
     _partition("kafka_topic_partition_in_sync_replica", "Number of in-sync replicas.", lambda p: len(p.isr)),
     _partition(

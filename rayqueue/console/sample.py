@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rayqueue.client import descriptions
-from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, TopicDescription
+from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
 from rayqueue.cluster_status import ClusterStatus, TopicStatus
-from rayqueue.errors import UnknownTopicOrPartition
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.metrics import ProcessMetrics
 
@@ -179,13 +178,3 @@ class Sample:
         """The largest lag of any group, in seconds."""
         known = [group.lag_s for group in self.groups.values() if group.lag_s is not None]
         return max(known, default=0.0) if self.groups_complete and len(known) == len(self.groups) else None
-
-    def describe_topic(self, name: str) -> TopicDescription:
-        """Returns what `AdminClient.describe_topic` returns, with opaque extension types and without the paths.
-
-        Raises:
-            UnknownTopicOrPartition: The topic does not exist.
-        """
-        if name not in self.topics:
-            raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
-        return descriptions.describe_topic(self.topics[name].info, self.logs, resolve_types=False)

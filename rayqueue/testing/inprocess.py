@@ -188,6 +188,14 @@ class InProcessCluster:
         """
         self._stopped |= self._slots(broker_id)
         self._brokers[broker_id].controlled_shutdown()
+        self.kill_broker(broker_id)
+
+    def kill_broker(self, broker_id: int) -> None:
+        """Stops all processes of a broker without handing over its partitions, so they fail over as after a crash.
+
+        The broker's files stay intact. It remains stopped until you call `start_broker`.
+        """
+        self._stopped |= self._slots(broker_id)
         self._brokers.pop(broker_id).stop()
         self._stop_console(broker_id)
         if broker_id in self._groups:

@@ -89,7 +89,6 @@ def test_figures_agree_with_the_admin_client(env: Monitored) -> None:
     topic, group, sample = env.admin.describe_topic("orders"), env.admin.describe_group(group_id), env.sample()
     assert sample.status.healthy
     assert [broker.description for broker in sample.brokers] == env.admin.describe_cluster().brokers
-    assert sample.describe_topic("orders").partitions == [dataclasses.replace(p, path="") for p in topic.partitions]
     sampled = sample.topics["orders"]
     assert (sampled.records, sampled.size, sampled.groups) == (13, topic.size, {group_id: 9})
     offsets = zip(sample.groups[group_id].description.offsets, group.offsets, strict=True)

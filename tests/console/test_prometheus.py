@@ -1,13 +1,11 @@
-"""A real Prometheus scrapes a cluster on Ray with the files in `examples/monitoring/`."""
+"""A real Prometheus scrapes a cluster with the files in `examples/monitoring/`."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -20,8 +18,8 @@ import yaml
 
 import rayqueue
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
-from rayqueue.testing import wait_until
-from tests.console.support import Api, Scrape
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.console.support import Api
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "monitoring"
@@ -107,15 +105,15 @@ def test_alerts_are_documented_and_use_existing_metrics() -> None:
 @needs_prometheus
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-@pytest.mark.usefixtures("ray_connection")
 def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
     promtool("check", "rules", EXAMPLES / "alerts.yml")
-    config = {"token": TOKEN, "num.replica.actors": 1, "offsets.topic.num.partitions": 2}
-    with rayqueue.testing.cluster(brokers=3, config=config, console=True) as cluster:
+    config = {"token": TOKEN, "offsets.topic.num.partitions": 2}
+    with (
+        InProcessCluster(tmp_path / "cluster", brokers=3, config=config, console=True) as cluster,
+        run_prometheus(tmp_path, cluster.console_url) as prometheus,
+    ):
         settings = {"bootstrap_servers": cluster.bootstrap_servers, "token": TOKEN}
-        url = wait_until(lambda: cluster.console_url, description="the console")
         with (
-            run_prometheus(tmp_path, url) as prometheus,
             rayqueue.AdminClient(**settings) as admin,
             rayqueue.Producer(**settings) as producer,
             rayqueue.Consumer(group_id="stats", auto_offset_reset="earliest", **settings) as consumer,
@@ -133,20 +131,19 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
                 return not without_data
 
             wait_until(all_queries_have_data, 60, "data for every query of the dashboard")
-            console = Api(url, TOKEN)
-            assert Api(url).get("/metrics").status == 401
-            promtool("check", "metrics", stdin=console.get("/metrics").body)
-            wait_until(lambda: Scrape(console).value("rayqueue_healthy") and cluster.status().healthy)
-            assert ("RayqueueBrokerDown", "2") not in firing(prometheus)
 
-            def alerts_fire() -> bool:
-                # Ray restarts the processes within seconds, so they are killed for as long as it takes.
-                for process in cluster.status().processes:
-                    if process.broker_id == 2 and process.pid:
-                        with contextlib.suppress(ProcessLookupError):
-                            os.kill(process.pid, signal.SIGKILL)
-                return firing(prometheus) >= {("RayqueueBrokerDown", "2"), ("RayqueuePartitionsUnderReplicated", None)}
+        assert Api(cluster.console_url).get("/metrics").status == 401
+        promtool("check", "metrics", stdin=Api(cluster.console_url, TOKEN).get("/metrics").body)
 
-            wait_until(alerts_fire, 60, "the alerts")
-            groups = prometheus.get("/api/v1/rules").json()["data"]["groups"]
-            assert {rule["health"] for group in groups for rule in group["rules"]} == {"ok"}
+        expected = {
+            ("RayqueueBrokerDown", "2"),
+            ("RayqueueProcessDown", None),
+            ("RayqueuePartitionsUnderReplicated", None),
+        }
+        wait_until(lambda: not firing(prometheus) & expected, description="a healthy cluster")
+        cluster.kill_broker(2)
+        wait_until(lambda: firing(prometheus) >= expected, description="the alerts")
+        cluster.start_broker(2)
+        wait_until(lambda: not firing(prometheus) & expected, description="the end of the alerts")
+        groups = prometheus.get("/api/v1/rules").json()["data"]["groups"]
+        assert {rule["health"] for group in groups for rule in group["rules"]} == {"ok"}
