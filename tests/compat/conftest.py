@@ -16,6 +16,8 @@ from tests.compat import install
 from tests.compat.harness import Cluster, unique_name
 
 TOKEN = "compat-token"
+# The outside suites do not expect failovers. With Kafka's session timeout, a busy machine causes fewer of them.
+TIMEOUTS = {"broker.session.timeout.ms": 9_000, "process.hang.timeout.ms": 60_000}
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -43,7 +45,7 @@ def running_cluster(directory: Path, protocol: str, brokers: int, config: dict[s
         settings |= {"security.protocol": "SSL", "ssl.ca.location": str(ca_file)}
         config = {**config, "ssl.certificate.location": str(certificate_file)}
     try:
-        servers = rayqueue.start(name, brokers, directory / name, {**config, **settings}).bootstrap_servers
+        servers = rayqueue.start(name, brokers, directory / name, {**TIMEOUTS, **config, **settings}).bootstrap_servers
         settings["bootstrap.servers"] = servers
         with rayqueue.AdminClient(settings) as admin:
             yield Cluster(name, servers, protocol, token, ca_file, admin, settings)

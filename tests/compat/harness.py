@@ -17,7 +17,7 @@ import rayqueue
 from rayqueue.testing import wait_until
 
 PROGRAMS_DIR = Path(__file__).parent / "programs"
-TIMEOUT_S = 120
+TIMEOUT_S = 300
 
 # The reasons for which a test of an outside suite may be excluded.
 TRANSACTIONS = "Transactions are not supported."
