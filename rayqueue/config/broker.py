@@ -217,10 +217,11 @@ class BrokerConfig(Config, kind="broker"):
         "group, in milliseconds. Other consumers set their own `session.timeout.ms`.",
     )
     group_consumer_heartbeat_interval_ms: int = setting(
-        1_000,
+        3_000,
         milliseconds(1),
         "Interval between the heartbeats of a Kafka client with `group.protocol=consumer`, in milliseconds. The client "
-        "learns of a rebalance with its next heartbeat. The interval is at most a third of the session timeout.",
+        "learns of a rebalance with its next heartbeat. The interval is at most a third of the session timeout. "
+        "librdkafka also uses it as the timeout of a heartbeat, so a short interval makes a slow cluster lose members.",
     )
     log_cleaner_dedupe_buffer_size: int = setting(
         128 << 20,

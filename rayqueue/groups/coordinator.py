@@ -129,8 +129,8 @@ class GroupCoordinatorConfig:
     assignment_interval_ms: int = 200
     initial_rebalance_delay_ms: int = 100
     kafka_session_timeout_ms: int = 45_000
-    kafka_heartbeat_interval_ms: int = 1_000
-    kafka_reconciling_interval_ms: int = 100
+    kafka_heartbeat_interval_ms: int = 3_000
+    kafka_reconciling_interval_ms: int = 500
     revocation_warning_ms: int = 60_000
     offsets_retention_ms: int = 7 * 24 * 3600 * 1000
     retention_check_interval_ms: int = 600_000

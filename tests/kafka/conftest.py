@@ -15,7 +15,7 @@ from tests.kafka.support import KafkaEnv
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
     """One broker with two replica actors, which are the nodes 0 and 10000. Tests must not stop or damage it."""
-    config = {"retention.ms": -1, "offsets.topic.num.partitions": 2}
+    config = {"retention.ms": -1, "offsets.topic.num.partitions": 2, "group.consumer.heartbeat.interval.ms": 200}
     with InProcessCluster(tmp_path_factory.mktemp("cluster"), replicas=2, config=config) as cluster:
         yield cluster
 
