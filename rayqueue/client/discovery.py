@@ -92,7 +92,7 @@ def _ask_ray(name: str) -> _Location:
 
 def current_ray_process() -> RayProcess:
     """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
-    if "ray" not in sys.modules or has_inherited_ray_connection():
+    if sys.modules.get("ray") is None or has_inherited_ray_connection():
         return RayProcess()
     from rayqueue.actors.deployment import ray_session
 
