@@ -23,7 +23,7 @@ from rayqueue.actors.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT
 from rayqueue.actors.data_files import read_json, write_json
 from rayqueue.actors.kafka.handlers import serve_kafka_clients
 from rayqueue.actors.options import BrokerOptions
-from rayqueue.actors.supervisor import Supervised
+from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.coordination.metadata import ClusterState, Record, describe_cluster
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.protocol import controller as rpc
@@ -81,6 +81,8 @@ class Broker(BrokerActor):
         self._needs_group_coordinator = False
         self._needs_console = False
         self._may_have_console = options.config.console_enable  # An earlier process may have started one.
+        # The console has its own supervisor, so that its calls to Ray never delay that of the other processes.
+        self._console_supervisor = Supervisor(self._supervise_console, options.config.process_hang_timeout_ms)
         self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
         self.server.register(rpc.METADATA, self._handle_metadata)
@@ -112,7 +114,13 @@ class Broker(BrokerActor):
         log.info("Broker %d is listening on port %d", options.broker_id, self.port)
         self.set_running()
         self.start_supervisor()
+        if options.config.console_enable:
+            self._console_supervisor.start()
         await self._start_standbys()
+
+    def stop(self) -> None:
+        self._console_supervisor.stop()
+        super().stop()
 
     def _load_identity(self) -> BrokerIdentity:
         """Reads the directory's identity, or creates one for a new directory.
@@ -180,15 +188,17 @@ class Broker(BrokerActor):
         processes = [Supervised(options.replica_lock(slot), partial(self._start_replica, slot)) for slot in slots]
         if self._needs_group_coordinator:
             processes.append(Supervised(options.groups_lock, self._start_groups))
-        if self._needs_console:
-            processes.append(Supervised(options.console_lock, self._place_console))
-        elif self._may_have_console:
-            self._place_console()
         try:
             processes += [Supervised(lock) for lock in Path(options.data_dir).glob("coordinator-*/lock")]
         except OSError as error:
             log.warning("Failed to list the coordinators in %s: %s", options.data_dir, error)
         return processes
+
+    def _supervise_console(self) -> list[Supervised]:
+        """Stops a console that has moved away, and returns the console if this node should run it."""
+        if self._may_have_console and not self._needs_console:
+            self._place_console()
+        return [Supervised(self.options.console_lock, self._place_console)] if self._needs_console else []
 
     def _place_console(self) -> None:
         """Starts or stops the console of this node. A failure is only logged, because the broker is not affected."""

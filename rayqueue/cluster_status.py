@@ -6,7 +6,7 @@ import dataclasses
 import textwrap
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from rayqueue.protocol.controller import TopicInfo
@@ -497,7 +497,7 @@ def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
 def _utc(timestamp_ms: int) -> str:
     if not timestamp_ms:
         return "-"
-    return datetime.fromtimestamp(timestamp_ms / 1000, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _ids(ids: list[int]) -> str:

@@ -425,7 +425,7 @@ class Consumer:
     def _restore_late_result(self, previous: object, error: BaseException) -> None:
         """Moves the positions back if a signal handler has raised `error` while `_read` was returning its result.
 
-        Python 3.10 runs signal handlers at that point, where `_read` can no longer catch the exception.
+        Python can run signal handlers at that point, where `_read` can no longer catch the exception.
 
         Args:
             previous: The value of `SubscriptionState.returned` before the call of `_read`.

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from concurrent.futures import Future
 from datetime import datetime
-
-from typing_extensions import assert_type
+from typing import assert_type
 
 import rayqueue
 from rayqueue import AdminClient, Consumer, OffsetAndTimestamp, TopicPartition

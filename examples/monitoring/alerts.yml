@@ -73,9 +73,7 @@ groups:
           summary: "A replica has found corrupt or missing data."
 
       - alert: RayqueueIsrUnstable
-        expr: |
-          sum by (job) (changes(rayqueue_isr_shrinks_total[15m]))
-          / count by (job) (rayqueue_isr_shrinks_total) > 3
+        expr: max by (job) (changes(rayqueue_isr_shrinks_total[15m])) > 3
         for: 5m
         labels:
           severity: warning

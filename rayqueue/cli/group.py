@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -137,7 +137,7 @@ def _seconds(seconds: float | None) -> str | None:
 def _utc(timestamp_ms: int) -> str | None:
     if not timestamp_ms:
         return None
-    return datetime.fromtimestamp(timestamp_ms / 1000, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _parse_partition_offset(text: str) -> tuple[tuple[str, int], int]:

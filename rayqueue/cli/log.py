@@ -8,7 +8,7 @@ import itertools
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -133,7 +133,7 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
 
 def _utc(timestamp_ms: int) -> str:
     try:
-        moment = datetime.fromtimestamp(timestamp_ms / 1000, timezone.utc)
+        moment = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
     except (ValueError, OverflowError, OSError):
         return str(timestamp_ms)  # A corrupt header can contain any number.
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

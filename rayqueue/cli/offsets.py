@@ -87,8 +87,7 @@ def _parse_time(text: str) -> int:
             return max(0, int(time.time() * 1000) - parse_duration(text[1:]))
         if text.isdecimal() and len(text) > 8:  # Eight digits are a date such as 20260131.
             return int(text)
-        # Python 3.10 does not parse the suffix Z.
-        return max(0, epoch_ms(datetime.fromisoformat(text[:-1] + "+00:00" if text[-1:] in ("Z", "z") else text)))
+        return max(0, epoch_ms(datetime.fromisoformat(text.upper())))
     except (ValueError, OverflowError):
         raise click.BadParameter(
             f"Expected a time such as @-1h, @2026-01-31, @2026-01-31T12:00:00Z or @1769860800000, got '@{text}'."

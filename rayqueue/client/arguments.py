@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
@@ -18,7 +18,7 @@ PartitionLike = TopicPartition | tuple[str, int]
 # The key type of a mapping is invariant, so `Mapping[PartitionLike, V]` would accept neither of these two.
 PartitionMap = Mapping[TopicPartition, V] | Mapping[tuple[str, int], V]
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # About three years. The waiting functions of the standard library overflow on much larger timeouts.
 _MAX_TIMEOUT_S = 1e8
 
@@ -184,7 +184,7 @@ def aware_datetime(value: datetime) -> datetime:
     if value.tzinfo is not None:
         return value
     localize = getattr(value, "tz_localize", None)
-    aware: datetime = value.astimezone(timezone.utc) if localize is None else localize("UTC")
+    aware: datetime = value.astimezone(UTC) if localize is None else localize("UTC")
     return aware
 
 

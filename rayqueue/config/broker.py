@@ -111,7 +111,7 @@ class BrokerConfig(Config, kind="broker"):
         0,
         integer(0, 65_535),
         "Port of the web console. With 0, it is `port` + 999 if `port` is set. Otherwise the console picks a free port "
-        "and keeps it across restarts.",
+        "and keeps it across restarts. The command `rayqueue start` makes it try 8092 first.",
     )
     console_read_only: bool = setting(
         False, boolean, "Whether the web console rejects all changes, such as creating topics and producing records."

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import pyarrow as pa
 from aiohttp import web
 
-from rayqueue.console.http import read_query
+from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
@@ -39,21 +39,21 @@ def setup(app: web.Application) -> None:
 async def export(request: web.Request) -> web.StreamResponse:
     """Sends the file. After an error in the middle of it, the connection is aborted so that the download fails."""
     topic, selection = request.match_info["topic"], read_query(request, ExportRequest)
-    content_type, write = _FORMATS[selection.format]
+    content_type, encode = _FORMATS[selection.format]
 
     def chunks(reader: TopicReader) -> Generator[bytes]:
         layout, offsets, record_filter = reader.select(topic, selection)
         with closing(reader.batches(offsets)) as batches:
-            yield from write(layout, map(record_filter.apply, batches))
+            yield from encode(layout, map(record_filter.apply, batches))
 
     async with aclosing(request.app[READERS].run(chunks)) as file:
         first = await anext(file)  # Most errors occur here, and can still get an error response.
         disposition = f'attachment; filename="{topic}.{selection.format}"'
         response = web.StreamResponse(headers={"Content-Type": content_type, "Content-Disposition": disposition})
         await response.prepare(request)
-        await response.write(first)
+        await write(request, response, first)
         async for chunk in file:
-            await response.write(chunk)
+            await write(request, response, chunk)
     return response
 
 

@@ -6,6 +6,7 @@ in `rayqueue.errors`, or the name of the HTTP status.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -21,6 +22,8 @@ from rayqueue.errors import ConfigError, RayQueueError
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+WRITE_TIMEOUT_S = 60.0
 
 # The first matching entry applies. Other errors are 503 if they are retriable, and 400 otherwise.
 _STATUSES: tuple[tuple[tuple[type[RayQueueError], ...], int], ...] = (
@@ -60,6 +63,17 @@ def read_query(request: web.Request, query_type: type[T]) -> T:
         raise ConfigError(f"A query parameter is not valid: {error}") from error
 
 
+async def write(request: web.Request, response: web.StreamResponse, data: bytes) -> None:
+    """Writes a part of a streamed response. A client that has stopped reading is disconnected, to free its reader."""
+    try:
+        async with asyncio.timeout(WRITE_TIMEOUT_S):
+            await response.write(data)
+    except TimeoutError:
+        if request.transport is not None:
+            request.transport.abort()
+        raise ConnectionError("The client has stopped reading.") from None
+
+
 async def send_events(request: web.Request, events: AsyncGenerator[tuple[str, Any]]) -> web.StreamResponse:
     """Sends the names and the values that a generator yields as server-sent events with JSON data.
 
@@ -70,7 +84,7 @@ async def send_events(request: web.Request, events: AsyncGenerator[tuple[str, An
     await response.prepare(request)
 
     async def send(name: str, value: Any) -> None:
-        await response.write(b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(value)))
+        await write(request, response, b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(value)))
 
     async with aclosing(events):
         try:

@@ -120,7 +120,8 @@ class Search:
         self._limit = page.limit
         self._layout, offsets, self._filter = reader.select(topic, page)
         if page.cursor:
-            offsets -= offsets - offsets.part(_parse_cursor(page.cursor))
+            already_read = offsets - offsets.part(_parse_cursor(page.cursor))
+            offsets -= already_read
         self._offsets = offsets
         self._total = offsets.offsets
         self._scanned = self._matched = 0
@@ -233,7 +234,7 @@ async def tail(request: web.Request) -> web.StreamResponse:
     def events(reader: TopicReader) -> Generator[Event]:
         yield from _tail_events(reader, request.match_info["topic"], read_query(request, Selection))
 
-    return await send_events(request, request.app[READERS].run(events))
+    return await send_events(request, request.app[READERS].run(events, is_endless=True))
 
 
 def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Generator[Event]:

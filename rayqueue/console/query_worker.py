@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Generator
 from contextlib import closing
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -179,6 +180,8 @@ def _cells(array: pa.Array) -> list[Any]:
     if array.type == pa.decimal128(38, 0):  # DuckDB's type for the sum of integers.
         values = [None if value is None else int(value) for value in array.to_pylist()]
         return [preview_cell(value)[0] for value in values]
+    if array.type == pa.month_day_nano_interval():
+        return [None if value is None else _format_interval(*value) for value in array.to_pylist()]
     try:
         column = ColumnType(pa.field("cell", array.type))
     except SchemaMismatch:  # A topic cannot have this type, so it has no JSON form.
@@ -186,6 +189,12 @@ def _cells(array: pa.Array) -> list[Any]:
     else:
         values = [row["cell"] for row in JsonRows([column]).write([to_storage(array, column)])]
     return [preview_cell(value)[0] for value in values]
+
+
+def _format_interval(months: int, days: int, nanoseconds: int) -> str:
+    duration = timedelta(days, microseconds=nanoseconds // 1000)
+    text = f"-{-duration}" if duration < timedelta() else str(duration)
+    return f"{months} months, {text}" if months else text
 
 
 def _limit_process(timeout_s: float) -> None:

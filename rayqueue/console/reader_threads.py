@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 # Each reader buffers up to about 50 MB.
 MAX_READERS = 16
+# A live tail never ends, so it starts only while this many readers remain for searches and exports.
+RESERVED_READERS = 4
 
 
 class ReaderThreads:
@@ -41,15 +43,15 @@ class ReaderThreads:
         self._context = context
         self._closing: set[asyncio.Future[None]] = set()
 
-    async def run(self, work: Callable[[TopicReader], Generator[T]]) -> AsyncGenerator[T]:
+    async def run(self, work: Callable[[TopicReader], Generator[T]], is_endless: bool = False) -> AsyncGenerator[T]:
         """Yields the results of a generator, which must not yield None. The caller must close the result.
 
         Raises:
             BrokerNotAvailable: There are too many readers.
         """
-        if self.active >= MAX_READERS:
+        if self.active >= MAX_READERS - (RESERVED_READERS if is_endless else 0):
             raise BrokerNotAvailable(
-                f"The console is already serving {MAX_READERS} readers. Close a tab, or retry later."
+                f"The console is already serving {self.active} readers. Close a tab, or retry later."
             )
         loop = asyncio.get_running_loop()
         reader = TopicReader(self._context.client_settings())

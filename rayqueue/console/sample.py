@@ -67,7 +67,6 @@ class BrokerSample:
         rates: The traffic of its replica actors, without internal topics.
         log_bytes: The size of all its replicas.
         disk_free_bytes: The space that is available in the file system of its directory.
-        connections: The number of connections of clients to its processes.
     """
 
     description: BrokerDescription
@@ -75,7 +74,6 @@ class BrokerSample:
     log_bytes: int | None
     disk_free_bytes: int | None
     disk_total_bytes: int | None
-    connections: int | None
 
 
 @dataclass(frozen=True)

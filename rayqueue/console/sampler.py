@@ -410,7 +410,6 @@ def _broker_sample(broker: BrokerDescription, responses: Responses, rates: dict[
         log_bytes=add_known(replica.log_bytes if replica else None for replica in replicas),
         disk_free_bytes=disk.free_bytes if disk else None,
         disk_total_bytes=disk.total_bytes if disk else None,
-        connections=sum(m.connections["native"] + m.connections["kafka"] for m in responded) if responded else None,
     )
 
 
@@ -493,8 +492,8 @@ class ProgressMeter:
     """Derives the rates at which the committed offsets of groups and the ends of their partitions advance."""
 
     def __init__(self) -> None:
-        # Each point has the number of partitions, the sum of their ends, and the sum of the group's positions.
-        self._windows: dict[str, deque[tuple[float, tuple[int, int, int]]]] = {}
+        # Each point has the numbers of all and of committed partitions, the sum of their ends, and that of the commits.
+        self._windows: dict[str, deque[tuple[float, tuple[tuple[int, int], int, int]]]] = {}
 
     def measure(self, groups: list[GroupDescription], now_s: float) -> dict[str, GroupSample]:
         """Records the offsets of all groups, and returns their samples."""
@@ -505,12 +504,14 @@ class ProgressMeter:
         window, lag = self._windows[group.group], group.lag
         if lag is not None:
             end = sum(offset.end or 0 for offset in group.offsets)
-            point = len(group.offsets), end, end - lag
-            if window and (window[-1][1][0] != point[0] or window[-1][1][1] > end or window[-1][1][2] > end - lag):
+            committed = [offset.committed for offset in group.offsets if offset.committed is not None]
+            position = sum(committed)
+            point = (len(group.offsets), len(committed)), end, position
+            if window and (window[-1][1][0] != point[0] or window[-1][1][1] > end or window[-1][1][2] > position):
                 window.clear()  # The group has other partitions, or its offsets were reset.
             if (oldest := _slide(window, now_s, point, GROUP_WINDOW_S)) is not None:
                 age_s, (_, old_end, old_position) = oldest
-                return GroupSample(group, lag, group.lag_s, (end - lag - old_position) / age_s, (end - old_end) / age_s)
+                return GroupSample(group, lag, group.lag_s, (position - old_position) / age_s, (end - old_end) / age_s)
         return GroupSample(group, lag, group.lag_s, None, None)
 
 

@@ -163,7 +163,7 @@ def _check_host(request: web.Request, options: BrokerOptions) -> None:
     if not (_is_ip_address(host) or host in own_names or _is_configured_host(host, options)):
         raise web.HTTPForbidden(
             text=f"The console does not accept the host name {host!r}. Use the node's IP address, or add the name to "
-            "the cluster's setting console.allowed.hosts."
+            "console.allowed.hosts and restart the cluster."
         )
 
 
@@ -171,7 +171,7 @@ def _check_same_origin(request: web.Request, options: BrokerOptions) -> None:
     # Browsers send fetch metadata only to HTTPS and loopback addresses. They send `Origin` with every write.
     site, origin = request.headers.get("Sec-Fetch-Site"), request.headers.get("Origin")
     if site is not None:
-        is_link = request.path == "/metrics" and request.headers.get("Sec-Fetch-Mode") == "navigate"
+        is_link = request.path in ("/metrics", _LOGIN_PATH) and request.headers.get("Sec-Fetch-Mode") == "navigate"
         is_allowed = site in ("same-origin", "none") or is_link
     elif origin is not None:
         # A proxy can replace the `Host` header with the console's own address.

@@ -276,11 +276,8 @@ class _TopicChange(msgspec.Struct):
 @routes.patch("/api/topics/{topic}")
 async def change_topic(request: web.Request) -> web.Response:
     """Changes settings, of which null restores the default, or adds partitions."""
-    name, change, admin = (
-        request.match_info["topic"],
-        await read_body(request, _TopicChange),
-        request.app[CONTEXT].admin,
-    )
+    name, admin = request.match_info["topic"], request.app[CONTEXT].admin
+    change = await read_body(request, _TopicChange)
     if change.settings:
         await admin.alter_topic_config(name, change.settings)
     if change.partitions is not None:

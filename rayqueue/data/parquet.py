@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -285,7 +285,7 @@ class _Archive:
             )
 
     def _remove_abandoned_drafts(self) -> None:
-        oldest = datetime.now(timezone.utc) - _MAX_DRAFT_AGE
+        oldest = datetime.now(UTC) - _MAX_DRAFT_AGE
         for info in self._list():
             if info.base_name.endswith(_DRAFT_SUFFIX) and info.mtime is not None and info.mtime < oldest:
                 self.filesystem.delete_file(info.path)

@@ -403,7 +403,7 @@ class Connector:
         connection = ClientConnection(address, self._client_id, allocate)
         try:
             await asyncio.wait_for(self.open_transport(connection, host, port), timeout_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise RequestTimeout(f"Failed to connect to {address} in {timeout_s:.3g} s.") from None
         except ssl.SSLCertVerificationError as error:
             raise untrusted_certificate(address, error) from error

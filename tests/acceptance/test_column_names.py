@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pyarrow as pa
@@ -68,7 +68,7 @@ def test_metadata_columns_are_renamed(env: Env, topic: str) -> None:
         "_topic": topic,
         "_partition": 0,
         "__offset": 2,
-        "_timestamp": datetime.fromtimestamp((TIME_MS + 2) / 1000, timezone.utc),
+        "_timestamp": datetime.fromtimestamp((TIME_MS + 2) / 1000, UTC),
         "_timestamp_type": 0,
     }
 

@@ -6,7 +6,7 @@ import pickle
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pyarrow as pa
@@ -243,7 +243,7 @@ def test_watermarks_timestamp_lookup_and_lag(env: Env):
     filled, empty, consumer = TopicPartition(topic, 0), TopicPartition(topic, 1), env.consumer()
     assert consumer.get_watermark_offsets(filled) == Watermarks(0, 5)
     assert consumer.get_watermark_offsets(empty) == (0, 0)
-    found = consumer.offsets_for_times({filled: datetime.fromtimestamp(TIME / 1000 + 1.5, timezone.utc), empty: TIME})
+    found = consumer.offsets_for_times({filled: datetime.fromtimestamp(TIME / 1000 + 1.5, UTC), empty: TIME})
     assert (found[filled].offset, found[filled].timestamp, found[empty]) == (2, TIME + 2000, None)
     assert consumer.offsets_for_times([TopicPartition(topic, 0, TIME + 9000)])[0].offset == OFFSET_END
     consumer.subscribe(topic)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 
@@ -57,7 +57,7 @@ def test_only_an_empty_group_can_be_reset_or_deleted(env: Env, topic, group):
         ("earliest", 0),
         ("latest", 10),
         (TIME + 3, 3),
-        (datetime.fromtimestamp((TIME + 7) / 1000, timezone.utc), 7),
+        (datetime.fromtimestamp((TIME + 7) / 1000, UTC), 7),
         (TIME + 10_000, 10),
     ],
 )

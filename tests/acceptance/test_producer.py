@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, time, timedelta, timezone
+from datetime import UTC, datetime, time, timedelta
 
 import pyarrow as pa
 import pytest
@@ -103,7 +103,7 @@ def test_typed_columns_round_trip_as_tables_and_as_rows(env: Env):
 def test_consumed_values_can_be_produced_again(env: Env):
     columns = {
         "map": (pa.map_(pa.string(), pa.map_(pa.int8(), pa.list_(pa.float64()))), {"a": {3: [0.5, None]}}),
-        "struct": (pa.struct([("at", pa.timestamp("ms", "UTC"))]), {"at": datetime(2013, 1, 1, tzinfo=timezone.utc)}),
+        "struct": (pa.struct([("at", pa.timestamp("ms", "UTC"))]), {"at": datetime(2013, 1, 1, tzinfo=UTC)}),
         "duration": (pa.duration("ms"), timedelta(milliseconds=5)),
         "time": (pa.time32("s"), time(1, 2, 3)),
         "local": (pa.timestamp("us"), datetime(2013, 1, 1, 2, 3, 4, 5)),

@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import numpy as np
 import pandas as pd
@@ -99,7 +99,7 @@ def test_typed_topic_rejects_other_keys_and_headers(env: Env):
 
 def test_naive_datetime_is_local_time_in_records_and_dicts(env: Env, monkeypatch):
     topic, producer = env.topic(schema=pa.schema({"at": pa.timestamp("ms", "UTC")})), env.producer()
-    naive, expected = datetime(2013, 7, 1, 12), datetime(2013, 7, 1, 16, tzinfo=timezone.utc)
+    naive, expected = datetime(2013, 7, 1, 12), datetime(2013, 7, 1, 16, tzinfo=UTC)
     try:
         with monkeypatch.context() as patch:
             patch.setenv("TZ", "EAST+4")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +40,7 @@ def test_every_kind_of_position(env: Env):
     for partition in range(2):
         for second in range(10):
             env.fill(topic, 1, partition, timestamp=START_MS + 1000 * second)
-    fifth_record = datetime.fromtimestamp(START_MS / 1000 + 4, timezone.utc)
+    fifth_record = datetime.fromtimestamp(START_MS / 1000 + 4, UTC)
     assert list(resolve(env, topic, 3, 7)) == [(0, 3, 7), (1, 3, 7)]
     assert list(resolve(env, topic, fifth_record, "latest")) == [(0, 4, 10), (1, 4, 10)]
     assert list(resolve(env, topic, "earliest", {1: fifth_record})) == [(0, 0, 10), (1, 0, 4)]

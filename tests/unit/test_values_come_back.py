@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from datetime import date, datetime, time, timezone
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from typing import Any
 
@@ -126,7 +126,7 @@ def same_inside(sent: Any, back: Any, kind: pa.DataType, rounds: bool) -> bool:
 def moment(value: date) -> datetime:
     if not isinstance(value, datetime):
         return datetime.combine(value, time())
-    return value.astimezone(timezone.utc) if value.tzinfo else value
+    return value.astimezone(UTC) if value.tzinfo else value
 
 
 def batch_of(data: Any, schema: pa.Schema) -> pa.Array:

@@ -11,7 +11,7 @@ from rayqueue.cli.json_input import parse_rows
 from rayqueue.errors import SchemaMismatch
 
 SCHEMA = pa.schema([("carrier", pa.string()), ("delay", pa.float64())])
-UTC = datetime.timezone.utc
+UTC = datetime.UTC
 VALUES = [
     (pa.int8(), -5),
     (pa.uint64(), 2**64 - 1),

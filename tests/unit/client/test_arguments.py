@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime, timezone
 from typing import Any
 
 import numpy as np
@@ -83,7 +83,7 @@ def test_topic_names() -> None:
 
 
 def test_timestamps() -> None:
-    assert timestamp_ms(datetime(2026, 1, 1, tzinfo=timezone.utc)) == 1_767_225_600_000
+    assert timestamp_ms(datetime(2026, 1, 1, tzinfo=UTC)) == 1_767_225_600_000
     assert timestamp_ms(pd.Timestamp("2026-01-01")) == 1_767_225_600_000
     assert timestamp_ms(5) == 5
     for bad in (-1, 1.5, "2026-01-01", True):
@@ -105,7 +105,7 @@ def test_positive_numbers() -> None:
             positive_int(bad, "n")
 
 
-@pytest.mark.parametrize("zone", [None, timezone.utc])
+@pytest.mark.parametrize("zone", [None, UTC])
 @pytest.mark.parametrize("microseconds", [0, 1000, 1600, 999_999])
 def test_producing_and_seeking_round_a_datetime_down(zone: timezone | None, microseconds: int) -> None:
     second = datetime(2026, 1, 31, 12, tzinfo=zone)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections import deque
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 
@@ -20,7 +20,7 @@ from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TY
 
 # Python values
 
-AT = datetime(2020, 1, 2, 3, 4, 5, 678_901, timezone.utc)
+AT = datetime(2020, 1, 2, 3, 4, 5, 678_901, UTC)
 NESTED = pa.map_(
     pa.string(),
     pa.list_(pa.struct([("n", pa.int32()), ("at", pa.timestamp("us", "UTC")), ("m", pa.map_(pa.int8(), pa.binary()))])),
@@ -109,7 +109,7 @@ def test_converted_values_can_be_converted_again() -> None:
 def test_a_naive_timestamp_of_pandas_is_utc() -> None:
     naive = pd.Timestamp("2020-01-01 12:00")
     (found,) = exact_array([naive], pa.timestamp("ms", "UTC")).to_pylist()
-    assert found.timestamp() == naive.timestamp() == datetime(2020, 1, 1, 12, tzinfo=timezone.utc).timestamp()
+    assert found.timestamp() == naive.timestamp() == datetime(2020, 1, 1, 12, tzinfo=UTC).timestamp()
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def validate(**row: Any) -> int:
             "tags": ["a", "é"],
             "counts": [1, None],
         },
-        {"x": 3, "at": datetime.now(timezone.utc), "raw": "text", "tags": []},
+        {"x": 3, "at": datetime.now(UTC), "raw": "text", "tags": []},
         {"name": "é"},
     ],
 )
@@ -422,7 +422,7 @@ def test_key_column_of_an_untyped_topic() -> None:
         pa.array([NOW + 5, None]),
         pa.array([NOW + 5, None], TIMESTAMP_TYPE),
         pa.array([(NOW + 5) * 1000 + 999, None], pa.timestamp("us")),
-        pa.array([datetime.fromtimestamp((NOW + 5) / 1000, timezone.utc), None]),
+        pa.array([datetime.fromtimestamp((NOW + 5) / 1000, UTC), None]),
     ],
     ids=["ms", "log", "us, naive is UTC", "datetime"],
 )

@@ -197,3 +197,18 @@ export function live(path, render, content, signal) {
   load();
   return h("div.stack", status, body);
 }
+
+/** Parses lines of the form "name=value". */
+export function pairs(text) {
+  const lines = text.split("\n").filter((line) => line.trim());
+  return lines.map((line) => {
+    const at = line.indexOf("=");
+    if (at < 0) throw new Error(`The line "${line.trim()}" must have the form name=value.`);
+    return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
+  });
+}
+
+export const nullCell = () => h("span.null", "null");
+
+/** Returns the content of a table cell for the value of a column. */
+export const valueCell = (value) => (value == null ? nullCell() : h("span.clip", format.cell(value)));

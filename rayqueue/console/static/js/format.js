@@ -37,3 +37,7 @@ export const clock = (ms) => localTime(ms).slice(11, 19);
 
 /** Returns the value of a cell as text. */
 export const cell = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+
+/** Returns whether the name of an Arrow type or a SQL type stands for numbers. */
+export const isNumeric = (type) =>
+  /^(u?int|float|double|halffloat|decimal|u?(tiny|small|big|huge)int|u?integer)[\d(, )]*$/i.test(type);

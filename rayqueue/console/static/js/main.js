@@ -30,9 +30,13 @@ function showConsole() {
   const navigation = h("nav", { "aria-label": "Sections" });
   const connection = h("div.connection", { role: "status" });
   const main = h("main", { id: "content", tabindex: -1 });
+  const skip = (event) => {
+    event.preventDefault(); // A change of the fragment would show the page again.
+    main.focus();
+  };
   fill(
     document.body,
-    h("a.skip", { href: "#content" }, "Skip to the content"),
+    h("a.skip", { href: "#content", onclick: skip }, "Skip to the content"),
     h(
       "aside",
       link("/", brand()),

@@ -10,21 +10,24 @@ import {
   field,
   form,
   input,
+  nullCell,
   openDialog,
   openForm,
   pageHeader,
+  pairs,
   select,
   table,
   tableRow,
+  valueCell,
   writeButton,
 } from "../components.js";
 import { fill, h } from "../dom.js";
 import * as format from "../format.js";
 import { loadRangeFields, noTopics, rangeOf, rangeOfForm } from "../range.js";
 import { navigate, parameters, update, withParameters } from "../router.js";
-import { pairs } from "./topics.js";
 
 const MAX_TAIL_ROWS = 200;
+const TAIL_RETRY_MS = 2000;
 const OPERATORS = [
   ["contains", "contains"],
   ["=", "="],
@@ -81,16 +84,18 @@ function searchForm(topic, rangeFields, current) {
   );
 
   function search(values) {
-    const filter = [...conditions.children].map(readCondition).filter(({ op, value }) => value || op.endsWith("null"));
+    const filter = [...conditions.children].map(readCondition).filter(({ op, value }) => value || op !== "contains");
     const chosen = { topic: topic.name, ...rangeOfForm(values), order: values.order, tail: current.tail };
     navigate(url("/messages", { ...chosen, filter: filter.length > 0 && JSON.stringify(filter) }));
   }
 
   const addCondition = () => conditions.appendChild(conditionRow(topic, {})).querySelector("select").focus();
+  const [topicField, partitionField, ...limits] = rangeFields; // A tail has no limits and no order.
+  const order = field("Order", select("order", ORDERS, current.order));
   return form(
     "form.stack.padded",
     search,
-    h("div.fields", rangeFields, field("Order", select("order", ORDERS, current.order))),
+    h("div.fields", topicField, partitionField, !current.tail && [limits, order]),
     h("div.filter", conditions, h("div.actions", button("Add condition", addCondition), h("button.primary", "Search"))),
   );
 }
@@ -105,45 +110,47 @@ function parseFilter(text) {
 }
 
 function conditionRow(topic, { field: kind = "text", name = "", op = "contains", value = "" }) {
+  const columns = topic.columns.map((column) => [`column:${column.name}`, column.name]);
+  const key = topic.key_column ? [["key", "Key"]] : [];
   const targets = topic.typed
-    ? [["text", "Any column"], ...topic.columns.map((column) => [`column:${column.name}`, column.name])]
+    ? [["text", "Anywhere"], ...key, ...columns, ["column", "Nested field"]]
     : [
         ["text", "Anywhere"],
         ["key", "Key"],
         ["value", "Value"],
         ["header", "Header"],
       ];
-  const header = input("name", {
-    value: kind === "header" && name,
-    placeholder: "Header name",
-    "aria-label": "Header name",
-    hidden: kind !== "header",
+  const target = kind === "column" && columns.some(([, label]) => label === name) ? `column:${name}` : kind;
+  const needsName = (choice) => choice === "header" || choice === "column";
+  const label = topic.typed ? "Path, such as address.city" : "Header name";
+  const nameInput = input("name", {
+    value: needsName(target) && name,
+    placeholder: label,
+    "aria-label": label,
+    hidden: !needsName(target),
   });
-  const onchange = (event) => (header.hidden = event.target.value !== "header");
+  const onchange = (event) => (nameInput.hidden = !needsName(event.target.value));
   return h(
     "div.condition",
-    select("target", targets, kind === "column" ? `column:${name}` : kind, { "aria-label": "Filter by", onchange }),
-    header,
+    select("target", targets, target, { "aria-label": "Filter by", onchange }),
+    nameInput,
     select("op", OPERATORS, op, { "aria-label": "Comparison" }),
     input("value", { type: "search", value, placeholder: "Filter the messages", "aria-label": "Filter value" }),
   );
 }
 
 function readCondition(row) {
-  const [target, header, op, value] = [...row.children].map((control) => control.value);
+  const [target, name, op, value] = [...row.children].map((control) => control.value);
   if (target.startsWith("column:")) return { field: "column", name: target.slice("column:".length), op, value };
-  return target === "header" ? { field: target, name: header, op, value } : { field: target, op, value };
+  return row.children[1].hidden ? { field: target, op, value } : { field: target, name, op, value };
 }
 
 // The results
 
-const nullCell = () => h("span.null", "null");
 const bytesCell = (data) =>
   data === null
     ? nullCell()
     : h("code.clip", data.format === "binary" && h("span.null", "0x"), data.text, data.truncated && "…");
-
-export const valueCell = (value) => (value == null ? nullCell() : h("span.clip", format.cell(value)));
 
 function recordColumns(topic) {
   const open = ({ partition, offset }) =>
@@ -156,7 +163,7 @@ function recordColumns(topic) {
   if (topic.typed) {
     const column = ({ name, type }) => ({
       title: name,
-      numeric: isNumeric(type),
+      numeric: format.isNumeric(type),
       cell: (record) => valueCell(record.row[name]),
     });
     return [...position, ...topic.columns.map(column)];
@@ -169,9 +176,6 @@ function recordColumns(topic) {
     { title: "Headers", cell: (record) => h("code.clip", headers(record)) },
   ];
 }
-
-export const isNumeric = (type) =>
-  /^(u?int|float|double|halffloat|decimal|u?(tiny|small|big|huge)int|u?integer)[\d(, )]*$/i.test(type);
 
 /** Returns a table to which rows can be added, with a status line and a place for messages. */
 function results(topic) {
@@ -192,6 +196,8 @@ function browse(topic, selection, signal) {
 
   function load(cursor) {
     const stop = new AbortController();
+    const rowsBefore = body.children.length;
+    fill(message);
     const finish = (text, next) => {
       status.textContent = text;
       fill(actions, next && button("Load more", () => load(next)));
@@ -213,7 +219,7 @@ function browse(topic, selection, signal) {
         );
       },
       failure(error) {
-        finish(shown());
+        finish(shown(), body.children.length === rowsBefore && cursor); // A page without rows can be retried.
         fill(message, h("div.padded", errorBox(error)));
       },
     };
@@ -237,7 +243,7 @@ function browse(topic, selection, signal) {
 function tail(topic, { partition, filter }, signal) {
   const { body, status, message, rows, element } = results(topic);
   const listeners = {
-    start: () => fill(message, empty("Waiting for new messages")),
+    start: () => fill(message, !body.children.length && empty("Waiting for new messages")),
     records(records) {
       fill(message);
       body.prepend(...rows(records).reverse());
@@ -247,9 +253,28 @@ function tail(topic, { partition, filter }, signal) {
       const omitted = skipped ? ` ${format.number(skipped)} arrived too fast to show.` : "";
       status.textContent = `${format.number(matched)} of ${format.count(scanned, "new message")} matched.${omitted}`;
     },
-    failure: (error) => fill(message, h("div.padded", errorBox(error))),
+    failure(error) {
+      fill(message, h("div.padded", errorBox(error)));
+      if (error.retriable) retry = setTimeout(connect, TAIL_RETRY_MS);
+    },
   };
-  stream(url(topicPath(topic.name, "/tail"), { partition, filter }), listeners, signal);
+  let connection, retry;
+
+  /** Starts the tail at the current end. A hidden tab disconnects, to free its reader and its connection. */
+  function connect() {
+    clearTimeout(retry);
+    connection?.abort();
+    if (document.hidden || signal.aborted) return;
+    connection = new AbortController();
+    stream(
+      url(topicPath(topic.name, "/tail"), { partition, filter }),
+      listeners,
+      AbortSignal.any([signal, connection.signal]),
+    );
+  }
+
+  document.addEventListener("visibilitychange", connect, { signal });
+  connect();
   return element;
 }
 

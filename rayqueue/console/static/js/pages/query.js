@@ -1,12 +1,11 @@
 // The Query page: SQL over a range of a topic.
 
 import { get, request, topicPath, url } from "../api.js";
-import { button, card, empty, errorBox, field, form, pageHeader, table } from "../components.js";
+import { button, card, empty, errorBox, field, form, pageHeader, table, valueCell } from "../components.js";
 import { fill, h } from "../dom.js";
 import * as format from "../format.js";
 import { loadRangeFields, noTopics, rangeOfForm } from "../range.js";
 import { parameters, update } from "../router.js";
-import { isNumeric, valueCell } from "./messages.js";
 
 const DEFAULT_SQL = "SELECT * FROM records LIMIT 100";
 
@@ -62,7 +61,7 @@ export async function queryPage(signal) {
 function result({ columns, rows, truncated, scanned, elapsed_ms }) {
   const column = ({ name, type }, index) => ({
     title: name,
-    numeric: isNumeric(type),
+    numeric: format.isNumeric(type),
     cell: (row) => valueCell(row[index]),
   });
   const summary = `${truncated ? "The first " : ""}${format.count(rows.length, "row")}`;

@@ -13,6 +13,7 @@ import {
   openForm,
   pagedTable,
   pageHeader,
+  pairs,
   searchField,
   stat,
   table,
@@ -98,16 +99,6 @@ function createTopic() {
       });
       navigate(topicUrl(values.name));
     },
-  });
-}
-
-/** Parses lines of the form "name=value". */
-export function pairs(text) {
-  const lines = text.split("\n").filter((line) => line.trim());
-  return lines.map((line) => {
-    const at = line.indexOf("=");
-    if (at < 0) throw new Error(`The line "${line.trim()}" must have the form name=value.`);
-    return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
   });
 }
 
