@@ -101,9 +101,9 @@ def run(command: Sequence[object], *, check: bool = True, **options: Any) -> sub
     try:
         result = subprocess.run(arguments, capture_output=True, text=True, timeout=TIMEOUT_S, check=False, **options)
     except subprocess.TimeoutExpired as error:
-        _show_output(arguments, b"".join([error.stdout or b"", error.stderr or b""]).decode(errors="replace"))
+        _show_output(arguments, *((data or b"").decode(errors="replace") for data in (error.stdout, error.stderr)))
         raise
-    _show_output(arguments, result.stdout + result.stderr)
+    _show_output(arguments, result.stdout, result.stderr)
     if check and result.returncode != 0:
         pytest.fail(f"The program exited with status {result.returncode}. Its output follows.", pytrace=False)
     return result
@@ -140,6 +140,7 @@ def running(command: Sequence[object]) -> Iterator[BackgroundProgram]:
             _show_output(arguments, program.output_file.read_text())
 
 
-def _show_output(arguments: list[str], output: str) -> None:
+def _show_output(arguments: list[str], *streams: str) -> None:
     print("$", *arguments)
-    print(output[-20_000:])
+    for text in streams:
+        print(text[-20_000:])
