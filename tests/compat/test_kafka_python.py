@@ -98,6 +98,7 @@ def run_pytest(*arguments: str, cluster: object = None) -> str:
     environment = {
         **os.environ,
         "PYTHONPATH": str(PROGRAMS_DIR),
+        "PYTEST_ADDOPTS": "",
         "KAFKA_VERSION": KAFKA_VERSION,
         "COMPAT_CLUSTER": json.dumps(cluster),
     }
