@@ -18,7 +18,7 @@ import pytest
 
 import rayqueue
 from rayqueue.console.messages import TAIL_RECORDS
-from rayqueue.console.reader_threads import MAX_READERS
+from rayqueue.console.reader_threads import MAX_READERS, RESERVED_READERS
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api
 
@@ -237,12 +237,14 @@ def test_readers_are_limited_and_end_when_their_clients_disconnect(api: Api) -> 
         tails.append(api.events("/api/topics/raw/tail"))
         return next(tails[-1])[0] == "start"
 
-    for _ in range(MAX_READERS):
+    for _ in range(MAX_READERS - RESERVED_READERS):
         wait_until(open_tail)  # The readers of earlier tests may still be closing.
-    assert not is_served()
+    assert not open_tail()
+    assert is_served()
     for tail in tails:
         tail.close()
-    wait_until(is_served)
+    wait_until(open_tail)
+    tails[-1].close()
 
 
 def test_extension_types_are_never_resolved(api: Api, admin: rayqueue.AdminClient, monkeypatch: Any) -> None:
