@@ -111,7 +111,7 @@ async def describe_overview(request: web.Request) -> web.Response:
             "healthy": sample.status.healthy,
             "health": sample.health,
             "problems": sample.status.problems,
-            "rates": sample.rates,
+            "rates": sample.rates and sample.rates._asdict(),
             "lag": sample.lag,
             "lag_s": sample.lag_s,
             "topics": len(topics),
@@ -159,9 +159,7 @@ def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, l
     processes = [process for process in sample.status.processes if process.broker_id == broker.description.broker_id]
     return {
         **asdict(broker.description),
-        "rates": broker.rates,
         "log_bytes": broker.log_bytes,
-        "disk_free_bytes": broker.disk_free_bytes,
         "has_problem": any(process.state != "running" for process in processes),
         "topics": [
             {

@@ -86,6 +86,7 @@ def test_overview_shows_a_failover_without_a_reload(open_page, tmp_path):
         broker = page.get_by_role("article", name="Broker 2")
         expect(page.locator(".health.good")).to_be_visible()
         expect(broker.locator(".chip.leader")).to_have_count(1)
+        expect(stat(page, "Produced")).to_have_text("0/s")
         assert page.evaluate("Object.keys(Chart.instances).length") == 3
 
         cluster.stop_replica(2)
