@@ -103,7 +103,7 @@ class ProduceApi:
     def _convert_all(self, appends: list[_Append]) -> list[_Converted]:
         """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it.
 
-        Each batch has limits of its own. Once a request has used up its work, the client must send the rest again.
+        Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error.
         """
         now_ms = int(self._context.wall_clock() * 1000)
         batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)

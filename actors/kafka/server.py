@@ -92,7 +92,7 @@ class KafkaServer:
         actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
 
     def is_busy(self) -> bool:
-        """Returns whether this loop iteration has spent so long on Kafka requests that further ones must wait."""
+        """Returns whether this loop iteration has exceeded `MAX_ITERATION_S`, so that further requests must wait."""
         if self._iteration_started_s is None:
             self._iteration_started_s = time.monotonic()
             self.actor.loop.call_soon(self._end_iteration)

@@ -60,7 +60,7 @@ def match_topics(regex: str, topics: Sequence[str]) -> list[str]:
     matches: list[str] = []
     start = 0
     try:
-        # The enclosing group would make an expression such as "a)|(b" valid, so it is first compiled by itself.
+        # The enclosing group would make an expression such as "a)|(b" valid, so it is first compiled without it.
         pc.match_substring_regex(pa.array([""]), regex)
         while start < len(names):
             if time.thread_time() > deadline_s:

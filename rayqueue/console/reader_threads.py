@@ -1,4 +1,4 @@
-"""Runs the work of a request that reads records on a thread of its own.
+"""Runs the work of a request that reads records on a dedicated thread.
 
 Decoding and filtering take too long for the event loop. The thread runs a generator one step at a time, so a client
 that reads slowly slows the generator down, and the memory stays bounded.

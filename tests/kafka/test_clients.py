@@ -87,6 +87,7 @@ def test_offsets_are_found_by_timestamp(env):
     assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, 0), TIMEOUT) == (0, 3)
 
 
+@pytest.mark.slow
 def test_kafka_consumer_reads_a_compacted_topic(start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 20})
     config = {"cleanup.policy": "compact", "segment.ms": 50, "min.cleanable.dirty.ratio": 0, "delete.retention.ms": 0}
@@ -119,6 +120,7 @@ def test_transactional_producer_fails_with_a_fatal_error(env):
     assert raised.value.args[0].fatal()
 
 
+@pytest.mark.slow
 def test_idempotent_producer_loses_and_repeats_nothing_when_its_leader_stops(start_cluster):
     env = start_cluster(brokers=3)
     topic, producer, errors = env.topic(), env.kafka_producer(linger_ms=0, batch_num_messages=10), []

@@ -283,6 +283,7 @@ def test_special_timestamps_are_listed(env):
     assert [(one["offset"], one["timestamp"]) for one in results] == [(0, -1), (3, -1), (1, 300), (-1, -1)]
 
 
+@pytest.mark.slow
 def test_leader_epochs_show_where_an_unclean_election_truncated_the_log(start_cluster):
     env = start_cluster(brokers=2, config={"unclean.leader.election.enable": True, "min.insync.replicas": 1})
     topic = env.topic()

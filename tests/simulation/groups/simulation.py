@@ -341,7 +341,7 @@ class Faults:
         return _event(f"reset {len(streams)} streams") if streams else None
 
     def stall_streams(self) -> Injected | None:
-        """Delays heartbeats, and one request of each Kafka consumer, for so long that the members may reconnect."""
+        """Delays heartbeats, and one request of each Kafka consumer, until the members may have reconnected."""
         streams = [consumer.stream for consumer in self._consumers if consumer.stream and self._random.random() < 0.5]
         for stream in streams:
             stream.stall(self._random.randrange(100_000, 4_000_000))
