@@ -88,6 +88,7 @@ def test_wheel_holds_each_module_and_nothing_else(built: tuple[Path, Path]) -> N
     expected = {"rayqueue/py.typed"}
     expected |= {str(path.relative_to(ROOT)) for path in (ROOT / "rayqueue").rglob("*.py")}
     expected |= {"rayqueue/" + str(path.relative_to(ROOT)) for path in (ROOT / "actors").rglob("*.py")}
+    expected |= {str(path.relative_to(ROOT)) for path in (ROOT / "rayqueue/console/static").rglob("*.*")}
     assert names == expected
 
 
