@@ -25,7 +25,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NamedTuple
 
-import google_crc32c
 import numpy as np
 import pyarrow as pa
 
@@ -37,7 +36,7 @@ from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.batches import decode, unpack_entries
-from rayqueue.protocol.ipc import split_message, wire_crc
+from rayqueue.protocol.ipc import wire_crc_of
 from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.protocol.small_batches import WRITE_RECORDS_MAX, write_message
 
@@ -284,5 +283,4 @@ def _encode_batch(records: Sequence[EncodedRecord], timestamp: int) -> tuple[Buf
         pa.Array.from_buffers(TIMESTAMP_TYPE, len(records), [None, timestamps]),
     ]
     message = pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA).serialize()
-    parts = split_message(message)
-    return message, wire_crc(parts, google_crc32c.value(parts.body))
+    return message, wire_crc_of(message)

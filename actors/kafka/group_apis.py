@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import islice
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from msgspec.structs import replace
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.actors.kafka.topic_matcher import TopicMatcher
+from rayqueue.concurrency import map_in_steps
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -54,8 +54,6 @@ REQUEST_TIMEOUT_S = 20.0
 MIN_REBALANCE_WAIT_S = 300.0
 # A waiting request checks at this interval whether the group has moved, in case its coordinator hangs.
 LEADERSHIP_CHECK_INTERVAL_S = 0.25
-# The number of groups of one request that are forwarded concurrently.
-MAX_CONCURRENT_GROUPS = 32
 
 # The first versions with these features.
 JOIN_REQUIRES_MEMBER_ID = 4  # KIP-394
@@ -363,7 +361,7 @@ class GroupApis:
         if "groups" not in request.body:
             return await self._fetch_offsets(request.body)
         groups = {group["group_id"]: group for group in request.body["groups"]}
-        return {"groups": await _for_each(groups, lambda group_id: self._fetch_offsets(groups[group_id]))}
+        return {"groups": await map_in_steps(self._fetch_offsets, groups.values())}
 
     async def _fetch_offsets(self, group: Message) -> Message:
         """Returns the offsets of one group. Each partition appears once, so a small request has a small response."""
@@ -428,7 +426,7 @@ class GroupApis:
             return await self._coordinator.call_shard(shard, rpc.LIST_GROUPS, listing, REQUEST_TIMEOUT_S)
 
         try:
-            responses = await _for_each(self._coordinator.led_shards(), list_shard)
+            responses = await map_in_steps(list_shard, self._coordinator.led_shards())
         except NotGroupCoordinator:  # Clients retry this API only after the errors of a coordinator that is starting.
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
         groups = [
@@ -516,22 +514,13 @@ async def _or_error(handler: Callable[[T], Awaitable[Message]], argument: T) -> 
         return _error(error)
 
 
-async def _for_each(keys: Iterable[Any], function: Callable[[Any], Awaitable[T]]) -> list[T]:
-    """Returns the result for each key, with a bounded number of concurrent calls."""
-    results: list[T] = []
-    remaining = iter(keys)
-    while chunk := list(islice(remaining, MAX_CONCURRENT_GROUPS)):
-        results += await asyncio.gather(*map(function, chunk))
-    return results
-
-
 async def _for_each_group(group_ids: list[str], handler: Callable[[str], Awaitable[Message]]) -> list[Message]:
     """Returns the handler's message or error for each distinct group."""
 
     async def handle(group_id: str) -> Message:
         return {"group_id": group_id, **await _or_error(handler, group_id)}
 
-    return await _for_each(dict.fromkeys(group_ids), handle)
+    return await map_in_steps(handle, dict.fromkeys(group_ids))
 
 
 def _partition_errors(topics: list[Message], codes: list[int]) -> Message:

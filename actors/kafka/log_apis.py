@@ -8,12 +8,13 @@ from functools import partial
 
 from rayqueue.actors.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.actors.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.concurrency import map_in_steps
 from rayqueue.errors import RayQueueError, UnsupportedVersion
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.replication.apis import CONCURRENT_QUERIES, DELETE_RECORDS_TIMEOUT_S
+from rayqueue.replication.apis import DELETE_RECORDS_TIMEOUT_S
 from rayqueue.replication.partition import NO_EPOCH, Partition
 from rayqueue.storage.log import Log
 
@@ -47,10 +48,7 @@ class LogApis:
                 return {name: entry[name], "error_code": error_code(error.code), "low_watermark": -1}
 
         for topic in request.body["topics"]:
-            entries, topic["partitions"] = topic["partitions"], []
-            for start in range(0, len(entries), CONCURRENT_QUERIES):
-                step = entries[start : start + CONCURRENT_QUERIES]
-                topic["partitions"] += await asyncio.gather(*(run(topic_key(topic), entry) for entry in step))
+            topic["partitions"] = await map_in_steps(partial(run, topic_key(topic)), topic["partitions"])
         return {"topics": request.body["topics"]}
 
     def _delete_records(self, request: KafkaRequest) -> Awaitable[Message]:

@@ -21,8 +21,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.serialization import value_offsets
 from rayqueue.errors import SchemaMismatch
+from rayqueue.protocol.column_types import value_offsets
 from rayqueue.protocol.murmur2 import murmur2_column, partition_of
 
 Int64Array = npt.NDArray[np.int64]
@@ -150,10 +150,8 @@ def _key_buffers(keys: pa.Array) -> tuple[npt.NDArray[np.uint8], Int64Array]:
     if types.is_decimal(keys.type):
         keys = keys.cast(pa.string())
     kind = keys.type
-    is_large = types.is_large_binary(kind) or types.is_large_string(kind)
-    if is_large or types.is_binary(kind) or types.is_string(kind):
-        offsets = value_offsets(keys, np.int64 if is_large else np.int32)
-        return np.frombuffer(keys.buffers()[2] or b"", np.uint8), offsets
+    if types.is_binary(kind) or types.is_string(kind) or types.is_large_binary(kind) or types.is_large_string(kind):
+        return np.frombuffer(keys.buffers()[2] or b"", np.uint8), value_offsets(keys)
     if types.is_fixed_size_binary(kind):
         offsets = np.arange(keys.offset, keys.offset + count + 1, dtype=np.int64) * kind.byte_width
         return np.frombuffer(keys.buffers()[1], np.uint8), offsets

@@ -19,6 +19,7 @@ from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 from rayqueue.protocol.batches import serialize_batch
+from rayqueue.protocol.column_types import value_offsets
 from rayqueue.protocol.ipc import wire_crc_of
 from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS
 
@@ -252,12 +253,10 @@ def _value_sizes(column: pa.Array) -> npt.NDArray[np.int64]:
     kind, types, count = column.type, pa.types, len(column)
     if column.null_count == count:
         return np.zeros(count, dtype=np.int64)
-    if types.is_string(kind) or types.is_binary(kind):
-        return np.diff(value_offsets(column, np.int32))
-    if types.is_large_string(kind) or types.is_large_binary(kind):
-        return np.diff(value_offsets(column, np.int64))
+    if types.is_string(kind) or types.is_binary(kind) or types.is_large_string(kind) or types.is_large_binary(kind):
+        return np.diff(value_offsets(column))
     if types.is_list(kind) or types.is_large_list(kind) or types.is_map(kind):
-        offsets = value_offsets(column, np.int64 if types.is_large_list(kind) else np.int32)
+        offsets = value_offsets(column)
         if types.is_primitive(column.values.type):  # This avoids a size for each pixel of an image.
             return np.diff(offsets) * int(column.values.type.bit_width) // 8
         totals = np.concatenate([[0], np.cumsum(_value_sizes(column.values))]).astype(np.int64)
@@ -265,15 +264,6 @@ def _value_sizes(column: pa.Array) -> npt.NDArray[np.int64]:
     if types.is_struct(kind):
         return sum(map(_value_sizes, column.flatten()), np.zeros(count, dtype=np.int64))
     return np.full(count, math.ceil(column.nbytes / count), dtype=np.int64)
-
-
-def value_offsets(column: pa.Array, dtype: type[np.int32 | np.int64]) -> npt.NDArray[np.int64]:
-    """Returns the n + 1 offsets of a non-empty string, binary or list column whose offsets have the type `dtype`.
-
-    This function reads the buffer directly, because Arrow's `to_numpy` imports pandas, which takes half a second.
-    """
-    start = column.offset * np.dtype(dtype).itemsize
-    return np.frombuffer(column.buffers()[1], dtype, len(column) + 1, start).astype(np.int64)
 
 
 # IPC messages

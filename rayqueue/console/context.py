@@ -54,9 +54,13 @@ class ConsoleContext:
         Raises:
             BrokerNotAvailable: The metadata has not been loaded yet.
         """
+        self.check_ready()
+        return self._actor.metadata.state
+
+    def check_ready(self) -> None:
+        """Raises `BrokerNotAvailable` if the metadata has not been loaded yet."""
         if not self.ready.is_set():
             raise BrokerNotAvailable("The console has not received the metadata from a coordinator yet. Retry later.")
-        return self._actor.metadata.state
 
     @property
     def metadata_index(self) -> int:

@@ -55,7 +55,7 @@ from rayqueue.coordination.metadata import (
     ReplicaActorRecord,
     describe_cluster,
 )
-from rayqueue.errors import BrokerNotAvailable, RayQueueError
+from rayqueue.errors import RayQueueError
 from rayqueue.net.addresses import format_address, format_addresses
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
@@ -113,8 +113,7 @@ class Sampler:
         Raises:
             BrokerNotAvailable: The console has not received the metadata yet.
         """
-        if not self._context.ready.is_set():
-            raise BrokerNotAvailable("The console has not received the metadata from a coordinator yet. Retry later.")
+        self._context.check_ready()
         oldest_s = time.monotonic() - max_age_s
         while self._latest is None or self._latest_started_s < oldest_s:
             self._wanted.set()

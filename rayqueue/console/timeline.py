@@ -6,7 +6,6 @@ same change to many partitions becomes one event.
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -41,7 +40,6 @@ class Event:
     """An entry of the timeline.
 
     Attributes:
-        id: A number that increases with each event, from 1.
         kind: "election", "isr", "broker", "rebalance", "topic" or "coordinator".
         severity: "info", "warning" or "error".
         message: One or two sentences. They contain names that clients have chosen.
@@ -49,7 +47,6 @@ class Event:
         group: The group that the event concerns, if it is only one.
     """
 
-    id: int
     time_ms: int
     kind: str
     severity: str
@@ -76,7 +73,6 @@ class Timeline:
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
-        self._ids = itertools.count(1)
         self._pending: dict[_Change, tuple[int, list[_Subject]]] = {}
         # The previous state.
         self._has_metadata = False
@@ -86,14 +82,14 @@ class Timeline:
         self._groups: dict[str, GroupDescription] | None = None
         self._coordinator: tuple[int, int] | None = None  # The id and the epoch, or -1 for both.
 
-    def events(self, after: int = 0) -> list[Event]:
-        """Returns the events whose id is above `after`, oldest first."""
-        return [event for event in self._events if event.id > after]
+    def events(self) -> list[Event]:
+        """Returns the events, oldest first."""
+        return list(self._events)
 
     def _add(
         self, time_ms: int, kind: str, severity: str, message: str, topic: str | None = None, group: str | None = None
     ) -> None:
-        self._events.append(Event(next(self._ids), time_ms, kind, severity, message, topic, group))
+        self._events.append(Event(time_ms, kind, severity, message, topic, group))
 
     # Changes of the metadata
 

@@ -401,7 +401,7 @@ def fixed_width_values(array: pa.Array, dtype: np.dtype[Any]) -> npt.NDArray[Any
 
 
 def validity(array: pa.Array) -> npt.NDArray[np.bool_]:
-    """Returns for each row of a nested array whether it is not null."""
+    """Returns for each row of an array whether it is not null."""
     if not array.null_count:
         return np.ones(len(array), np.bool_)
     start, skipped = divmod(array.offset, 8)
@@ -409,19 +409,24 @@ def validity(array: pa.Array) -> npt.NDArray[np.bool_]:
     return bits[skipped:].view(np.bool_)
 
 
-def list_offsets(array: pa.Array) -> Int64Array:
-    """Returns the n + 1 positions in `array.values` at which the rows of a list or map array start and end."""
+def value_offsets(array: pa.Array) -> Int64Array:
+    """Returns the n + 1 positions at which the rows of a list, map, string or binary array start and end.
+
+    This function reads the buffer directly, because Arrow's `to_numpy` imports pandas, which takes half a second.
+    """
     if pa.types.is_fixed_size_list(array.type):
         return np.arange(array.offset, array.offset + len(array) + 1, dtype=np.int64) * int(array.type.list_size)
     if not len(array):
         return np.zeros(1, np.int64)
-    dtype = np.dtype(np.int64 if pa.types.is_large_list(array.type) else np.int32)
+    kind, types = array.type, pa.types
+    is_large = types.is_large_list(kind) or types.is_large_string(kind) or types.is_large_binary(kind)
+    dtype = np.dtype(np.int64 if is_large else np.int32)
     return np.frombuffer(array.buffers()[1], dtype, len(array) + 1, array.offset * dtype.itemsize).astype(np.int64)
 
 
 def list_lengths(array: pa.Array) -> Int64Array:
     """Returns the length of each non-null row of a list or map array."""
-    lengths = np.diff(list_offsets(array))
+    lengths = np.diff(value_offsets(array))
     return lengths[validity(array)] if array.null_count else lengths
 
 
@@ -442,7 +447,7 @@ def children_of(array: pa.Array) -> list[pa.Array]:
     """Returns the children of a nested array as they are stored, for `with_children`."""
     if pa.types.is_struct(array.type):
         return [array.field(index) for index in range(array.type.num_fields)]
-    offsets = list_offsets(array)
+    offsets = value_offsets(array)
     return [array.values.slice(offsets[0], offsets[-1] - offsets[0])]
 
 
@@ -450,7 +455,7 @@ def with_children(array: pa.Array, kind: pa.DataType, children: Sequence[pa.Arra
     """Returns an array of type `kind` with the nulls and list lengths of `array`, and with other children."""
     buffers = [pa.py_buffer(np.packbits(validity(array), bitorder="little")) if array.null_count else None]
     if not (pa.types.is_struct(kind) or pa.types.is_fixed_size_list(kind)):
-        offsets = list_offsets(array)
+        offsets = value_offsets(array)
         dtype = np.int64 if pa.types.is_large_list(kind) else np.int32
         buffers.append(pa.py_buffer((offsets - offsets[0]).astype(dtype)))
     return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=children)

@@ -54,8 +54,8 @@ from rayqueue.protocol.column_types import (
     fixed_width_values,
     is_list,
     is_text_or_bytes,
-    list_offsets,
     validity,
+    value_offsets,
 )
 from rayqueue.protocol.schemas import binary_array
 
@@ -731,7 +731,7 @@ def _list_array(kind: pa.DataType, lengths: list[int], items: pa.Array) -> pa.Ar
 
 def _split_items(array: pa.Array, items: list[Any]) -> list[list[Any]]:
     """Divides the converted items of a list or map array into its rows."""
-    offsets = list_offsets(array)
+    offsets = value_offsets(array)
     return [items[start:end] for start, end in pairwise((offsets - offsets[0]).tolist())]
 
 

@@ -8,11 +8,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.concurrency import STEP_SIZE, map_in_steps
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicas,
@@ -40,8 +41,6 @@ Result = TypeVar("Result")
 TimestampLookup = Callable[[], tuple[int, int] | None]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
-# The queries of a request run in steps of this size. That overlaps their waiting, but does not occupy the loop.
-CONCURRENT_QUERIES = 32
 MAX_SPLITS_PER_RESPONSE = 65_536
 # The client continues a search for written records that stops at one of these limits.
 MAX_SEARCHED_BATCHES = 1 << 20
@@ -205,8 +204,8 @@ class ReplicaApis:
         """
         context = self._manager.context
         results: list[rpc.OffsetResult] = []
-        for start in range(0, len(request.queries), CONCURRENT_QUERIES):
-            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + CONCURRENT_QUERIES]]
+        for start in range(0, len(request.queries), STEP_SIZE):
+            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + STEP_SIZE]]
             running = context.loop.run_in_executor(context.read_pool, _find_timestamps, lookups)
             if not (await asyncio.wait([running], timeout=context.config.log_io_timeout_ms / 1000))[0]:
                 running.cancel()
@@ -306,10 +305,7 @@ async def _run_queries(
         except RayQueueError as error:
             return result_type(error=error.code, message=str(error))
 
-    results: list[Any] = []
-    for start in range(0, len(queries), CONCURRENT_QUERIES):
-        results += await asyncio.gather(*map(run_one, queries[start : start + CONCURRENT_QUERIES]))
-    return results
+    return await map_in_steps(run_one, queries)
 
 
 def _find_timestamps(lookups: list[TimestampLookup | RayQueueError]) -> list[rpc.OffsetResult]:

@@ -39,16 +39,12 @@ def test_timeline_combines_partitions_and_is_bounded() -> None:
         apply([replace(partition, leader=1, isr=[1])])
     apply([replace(partition, leader=1, isr=[1]) for partition in partitions[3:]], is_snapshot=True)
     assert timeline.flush()
-    assert [(event.id, event.kind, event.topic) for event in timeline.events()] == [
-        (1, "election", "clicks"),
-        (2, "isr", "clicks"),
-    ]
+    assert [(event.kind, event.topic) for event in timeline.events()] == [("election", "clicks"), ("isr", "clicks")]
 
     for number in range(MAX_EVENTS):
         apply([replace(partitions[0], leader=number % 2)])
         timeline.flush()
     assert len(timeline.events()) == MAX_EVENTS
-    assert timeline.events(after=timeline.events()[-2].id) == timeline.events()[-1:]
 
 
 @pytest.mark.parametrize(

@@ -37,6 +37,7 @@ from rayqueue.protocol.batch_header import (
     SPARSE_BATCH,
 )
 from rayqueue.protocol.batches import Entries, Offsets, decode, int64_values, offsets_of
+from rayqueue.protocol.column_types import validity, value_offsets
 from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls
 
 MAGIC = 2
@@ -396,10 +397,10 @@ def write_batch(
         *_with_lengths(values),
         *(_header_fields(headers) if has_headers else [zeros]),
     ]
-    lengths = np.diff(np.sum([_value_offsets(field) for field in fields], axis=0))
+    lengths = np.diff(np.sum([value_offsets(field) for field in fields], axis=0))
     records = _concatenate([_varints(lengths), *fields])
 
-    ends = _value_offsets(records)[1:]
+    ends = value_offsets(records)[1:]
     fitting = np.searchsorted(ends, max_bytes - HEADER_SIZE, "right")
     count = max(1, int(min(fitting, np.searchsorted(run.offsets, base_offset + _MAX_OFFSET_DELTA, "right"))))
     payload = records.buffers()[2].slice(0, int(ends[count - 1]))
@@ -427,20 +428,20 @@ def _frame_batch(
 
 def _header_fields(headers: pa.Array) -> list[pa.Array]:
     """Returns the encoded number of headers of each row, and the encoded headers of each row."""
-    bounds = _value_offsets(headers)
+    bounds = value_offsets(headers)
     entries = headers.values.slice(bounds[0], bounds[-1] - bounds[0])
-    if headers.null_count and np.diff(bounds)[~_validity(headers)].any():  # Arrow allows a null to cover entries.
+    if headers.null_count and np.diff(bounds)[~validity(headers)].any():  # Arrow allows a null to cover entries.
         return _header_fields(headers.take(_positions(len(headers))))
     pairs = _concatenate([*_with_lengths(entries.field(0).view(pa.binary())), *_with_lengths(entries.field(1))])
-    return [_varints(np.diff(bounds)), _binary(_value_offsets(pairs)[bounds - bounds[0]], pairs.buffers()[2])]
+    return [_varints(np.diff(bounds)), _binary(value_offsets(pairs)[bounds - bounds[0]], pairs.buffers()[2])]
 
 
 def _with_lengths(column: pa.Array) -> list[pa.Array]:
     """Returns the encoded length of each value, and the values with nulls as empty strings."""
-    bounds = _value_offsets(column)
+    bounds = value_offsets(column)
     lengths = np.diff(bounds)
     if column.null_count:
-        valid = _validity(column)
+        valid = validity(column)
         if lengths[~valid].any():  # Arrow allows a null to cover bytes.
             return _with_lengths(column.take(_positions(len(column))))
         lengths[~valid] = -1
@@ -480,7 +481,7 @@ def _concatenate(columns: Sequence[pa.Array]) -> pa.Array:
 
 
 def _binary(bounds: np.ndarray, data: pa.Buffer | None) -> pa.Array:
-    buffers = [None, pa.py_buffer(bounds), pa.py_buffer(b"") if data is None else data]
+    buffers = [None, pa.py_buffer(bounds.astype(np.int32, copy=False)), pa.py_buffer(b"") if data is None else data]
     return pa.Array.from_buffers(pa.binary(), len(bounds) - 1, buffers, 0)
 
 
@@ -492,15 +493,3 @@ def _offsets_of(sizes: np.ndarray) -> np.ndarray:
     bounds = np.zeros(len(sizes) + 1, np.int32)
     np.cumsum(sizes, out=bounds[1:])
     return bounds
-
-
-def _value_offsets(column: pa.Array) -> np.ndarray:
-    if not len(column):
-        return np.zeros(1, np.int32)
-    return np.frombuffer(column.buffers()[1], np.int32, len(column) + 1, 4 * column.offset)
-
-
-def _validity(column: pa.Array) -> np.ndarray:
-    first, skipped = divmod(column.offset, 8)
-    bitmap = np.frombuffer(column.buffers()[0], np.uint8, offset=first)
-    return np.unpackbits(bitmap, count=skipped + len(column), bitorder="little")[skipped:].view(np.bool_)
