@@ -10,7 +10,6 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
 import pyarrow as pa
 
 from rayqueue.actors.kafka.partitions import LocalPartitions, json_codec, topic_key
@@ -20,14 +19,13 @@ from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.protocol import ipc, small_batches
 from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER
-from rayqueue.protocol.batches import serialize_batch
+from rayqueue.protocol.batches import int64_values, serialize_batch
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
-from rayqueue.protocol.kafka.records import KafkaBatch, KafkaRecords
+from rayqueue.protocol.kafka.records import KafkaBatch, KafkaColumns, KafkaRecords
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE
 from rayqueue.replication.partition import NO_EPOCH, Partition
 
 # Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
@@ -115,7 +113,7 @@ class ProduceApi:
             cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
             try:
                 data = records.decompress(append.source, batch_limit)
-                parsed = records.read_records(append.source, data, now_ms)
+                parsed = _parse(append, data, now_ms)
                 cost = len(data) + WORK_BYTES_PER_ITEM * parsed.item_count
                 batch, message = _convert(append, parsed, len(data))
                 cost = max(cost, len(message), ipc.declared_decompressed_size(message))
@@ -157,7 +155,22 @@ class ProduceApi:
         return future
 
 
-def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceBatch, Buffer]:
+def _parse(append: _Append, data: bytes, now_ms: int) -> KafkaRecords | KafkaColumns:
+    columns = None if append.topic.typed else records.read_columns(append.source, data)
+    return columns or records.read_records(append.source, data, now_ms)
+
+
+def _to_columns(append: _Append, parsed: KafkaRecords | KafkaColumns) -> list[pa.Array]:
+    """Returns the columns of the topic's log schema. The last one has the timestamps."""
+    if isinstance(parsed, KafkaColumns):
+        return list(parsed)
+    if not append.topic.typed:
+        return records.default_columns(parsed)
+    columns = json_codec(append.topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
+    return [*columns, records.timestamp_column(parsed.timestamps)]
+
+
+def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) -> tuple[ProduceBatch, Buffer]:
     """Returns the description and the Arrow message of a batch whose uncompressed records have `size` bytes."""
     topic, source, count = append.topic, append.source, append.source.record_count
     codec = append.partition.config.compression_type
@@ -165,21 +178,20 @@ def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceB
         codec = STORED_CODECS[source.codec]
     message: Buffer
     if (
-        not topic.typed
+        isinstance(parsed, KafkaRecords)
+        and not topic.typed
         and codec == "none"
         and count <= small_batches.WRITE_RECORDS_MAX
         and size <= small_batches.BYTES_MAX
     ):
         message, crc = small_batches.write_message(*parsed)
+        min_timestamp, max_timestamp = min(parsed.timestamps), max(parsed.timestamps)
     else:
-        if topic.typed:
-            columns = json_codec(topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
-        else:
-            columns = records.default_columns(parsed)
-        timestamps = pa.py_buffer(np.array(parsed.timestamps, np.int64))
-        columns.append(pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, timestamps]))
+        columns = _to_columns(append, parsed)
         message = serialize_batch(pa.RecordBatch.from_arrays(columns, schema=append.partition.topic.schema), codec)
         crc = ipc.wire_crc_of(message)
+        timestamps = int64_values(columns[-1])
+        min_timestamp, max_timestamp = int(timestamps.min()), int(timestamps.max())
     batch = ProduceBatch(
         topic_id=topic.topic_id,
         partition=append.partition.index,
@@ -188,8 +200,8 @@ def _convert(append: _Append, parsed: KafkaRecords, size: int) -> tuple[ProduceB
         producer_epoch=source.producer_epoch,
         base_sequence=source.base_sequence,
         record_count=count,
-        min_timestamp=min(parsed.timestamps),
-        max_timestamp=max(parsed.timestamps),
+        min_timestamp=min_timestamp,
+        max_timestamp=max_timestamp,
         attributes=COMPRESSION_CODES[codec],
         crc=crc,
         is_pipelined=source.producer_id != NO_PRODUCER,

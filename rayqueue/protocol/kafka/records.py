@@ -11,7 +11,8 @@ A Kafka batch has a fixed header, followed by its records, which may be compress
 The numbers in a record are zigzag varints. A key or a value is its length, which is -1 for null, and its bytes. The
 CRC covers everything from the attributes on.
 
-Reading is a plain loop, because the position of each field depends on the one before it. Writing is vectorized.
+`read_records` reads any batch with a plain loop. `read_columns` is a vectorized shortcut for large batches without
+headers. Writing is always vectorized.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from rayqueue.protocol.batch_header import (
 )
 from rayqueue.protocol.batches import Entries, Offsets, decode, int64_values, offsets_of
 from rayqueue.protocol.column_types import validity, value_offsets
-from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls
+from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, TIMESTAMP_TYPE, binary_array, nulls
 
 MAGIC = 2
 TRANSACTIONAL = 1 << 4
@@ -55,6 +56,7 @@ _XERIAL_MAGIC = b"\x82SNAPPY\0"
 _XERIAL_HEADER_SIZE = 16
 _MIN_XERIAL_BLOCK_SIZE = 1024  # A smaller block counts as this large, so that the limit also bounds their number.
 _DECOMPRESSION_STEP = 1 << 18
+_MIN_VECTORIZED_RECORDS = 300  # The plain loop is faster for fewer records.
 
 HeaderPairs = list[tuple[str, bytes | None]]
 
@@ -90,6 +92,20 @@ class KafkaRecords(NamedTuple):
     def item_count(self) -> int:
         """The number of records and headers."""
         return len(self.keys) + sum(map(len, filter(None, self.headers or ())))
+
+
+class KafkaColumns(NamedTuple):
+    """The records of a batch without headers, as the columns of an untyped topic."""
+
+    keys: pa.Array
+    values: pa.Array
+    headers: pa.Array
+    timestamps: pa.Array
+
+    @property
+    def item_count(self) -> int:
+        """The number of records."""
+        return len(self.keys)
 
 
 def read_batch(data: memoryview) -> KafkaBatch:
@@ -295,11 +311,16 @@ def _read_unsigned(data: bytes | memoryview, at: int) -> tuple[int, int]:
 
 
 def default_columns(records: KafkaRecords) -> list[pa.Array]:
-    """Returns the key, value and headers columns of an untyped topic."""
+    """Returns the key, value, headers and timestamp columns of an untyped topic."""
     count = len(records.keys)
     keys = nulls(count, pa.binary()) if records.keys.count(None) == count else binary_array(records.keys)
     headers = nulls(count, HEADERS_TYPE) if records.headers is None else _headers_column(records.headers)
-    return [keys, binary_array(records.values), headers]
+    return [keys, binary_array(records.values), headers, timestamp_column(records.timestamps)]
+
+
+def timestamp_column(timestamps: Sequence[int] | Offsets) -> pa.Array:
+    """Returns the log's timestamp column for times in milliseconds since the epoch."""
+    return pa.Array.from_buffers(TIMESTAMP_TYPE, len(timestamps), [None, pa.py_buffer(np.array(timestamps, np.int64))])
 
 
 def _headers_column(headers: list[HeaderPairs | None]) -> pa.Array:
@@ -312,6 +333,89 @@ def _headers_column(headers: list[HeaderPairs | None]) -> pa.Array:
     bitmap = np.packbits(counts > 0, bitorder="little")
     buffers = [pa.py_buffer(bitmap), pa.py_buffer(_offsets_of(counts))]
     return pa.Array.from_buffers(HEADERS_TYPE, len(headers), buffers, children=[entries])
+
+
+def read_columns(batch: KafkaBatch, data: bytes) -> KafkaColumns | None:
+    """Returns the columns of a batch without creating a Python object for each field.
+
+    Args:
+        batch: The batch.
+        data: The result of `decompress`.
+
+    Returns:
+        The columns, or None if the caller must use `read_records`. That is the case if the batch is small or invalid,
+        or if a record has headers or no timestamp.
+    """
+    if batch.record_count < _MIN_VECTORIZED_RECORDS or not data.endswith(b"\0"):  # The last record has headers.
+        return None
+    octets = np.frombuffer(data, np.uint8)
+    try:
+        bounds = _record_bounds(data, batch.record_count)
+        _, at = _read_varints(octets, bounds[:-1])
+        deltas, at = _read_varints(octets, at + 1)  # The byte before it holds the unused attributes.
+        _, at = _read_varints(octets, at)  # The offset delta.
+        key_lengths, key_starts = _read_varints(octets, at)
+        value_lengths, value_starts = _read_varints(octets, key_starts + key_lengths.clip(0))
+        header_counts_at = value_starts + value_lengths.clip(0)
+        has_headers = octets[header_counts_at].any()
+    except (IndexError, OverflowError, InvalidRecord):
+        return None
+    if has_headers or bounds[-1] != len(data) or (header_counts_at + 1 != bounds[1:]).any():
+        return None
+    if batch.base_timestamp + int(deltas.min()) < 0 or batch.base_timestamp + int(deltas.max()) > MAX_TIMESTAMP_MS:
+        return None
+    return KafkaColumns(
+        _gather(data, key_starts, key_lengths),
+        _gather(data, value_starts, value_lengths),
+        nulls(batch.record_count, HEADERS_TYPE),
+        timestamp_column(batch.base_timestamp + deltas),
+    )
+
+
+def _record_bounds(data: bytes, count: int) -> Offsets:
+    """Returns the position of each record, and the end of the last one. Each position depends on the one before it."""
+    bounds, at = [0], 0
+    for _ in range(count):
+        length = data[at]
+        if length < 0x80:
+            at += 1 + (length >> 1)
+        elif (second := data[at + 1]) < 0x80:
+            at += 2 + ((length - 0x80 + (second << 7)) >> 1)
+        else:
+            length, at = _read_unsigned(data, at)
+            at += length >> 1
+        bounds.append(at)
+    return np.array(bounds, np.int64)
+
+
+def _read_varints(octets: np.ndarray, at: Offsets) -> tuple[Offsets, Offsets]:
+    """Returns the zigzag varint at each position, and the position after it.
+
+    Raises:
+        IndexError: A varint is outside the data.
+        OverflowError: A varint has more than eight bytes.
+    """
+    zigzag = np.zeros(len(at), np.int64)
+    continues = np.ones(len(at), np.bool_)
+    for shift in range(0, 56, 7):
+        groups = octets[at] * continues
+        zigzag |= (groups & 0x7F).astype(np.int64) << shift
+        at, continues = at + continues, groups >= 0x80
+        if not continues.any():
+            return (zigzag >> 1) ^ -(zigzag & 1), at
+    raise OverflowError("A varint has more than eight bytes.")
+
+
+def _gather(data: bytes, starts: Offsets, lengths: Offsets) -> pa.Array:
+    """Copies ascending ranges of the data into a binary array. A range with a negative length becomes a null."""
+    count, is_valid = len(starts), lengths >= 0
+    if not is_valid.any():
+        return nulls(count, pa.binary())
+    # The ranges are the even rows of this array, and the gaps between them are the odd rows.
+    pieces = _binary(np.column_stack([starts, starts + lengths.clip(0)]).ravel(), pa.py_buffer(data))
+    bitmap = None if is_valid.all() else pa.py_buffer(np.packbits(is_valid, bitorder="little"))
+    even_rows = pa.py_buffer(np.arange(0, 2 * count, 2, dtype=np.int64))
+    return pieces.take(pa.Array.from_buffers(pa.int64(), count, [bitmap, even_rows]))
 
 
 # Writing batches for a consumer

@@ -27,13 +27,13 @@ headers = st.lists(st.tuples(st.text(max_size=4), blobs), max_size=3)
 rows = st.lists(st.tuples(blobs, blobs, headers, st.integers(0, MAX_TIMESTAMP_MS)), min_size=1, max_size=20)
 
 
-def read(data: bytes) -> records.KafkaRecords:
+def read(data: bytes, limit: int = LIMIT) -> records.KafkaRecords:
     batch = records.read_batch(memoryview(data))
-    return records.read_records(batch, records.decompress(batch, LIMIT), NOW_MS)
+    return records.read_records(batch, records.decompress(batch, limit), NOW_MS)
 
 
 def to_arrow(parsed: records.KafkaRecords) -> pa.RecordBatch:
-    batch = pa.record_batch([*records.default_columns(parsed), parsed.timestamps], schema=DEFAULT_SCHEMA)
+    batch = pa.record_batch(records.default_columns(parsed), schema=DEFAULT_SCHEMA)
     batch.validate(full=True)
     return batch
 
@@ -47,12 +47,22 @@ def as_rows(parsed) -> list[tuple]:
     return [(record.key, record.value, record.headers, record.timestamp) for record in parsed]
 
 
-@given(rows, st.data())
-def test_records_survive_the_conversion_to_arrow_and_back(rows, data):
+def encode(rows) -> bytes:
     builder = DefaultRecordBatchBuilder(2, 0, False, -1, -1, -1, 1 << 30)
     for offset, (key, value, pairs, timestamp) in enumerate(rows):
         builder.append(offset, timestamp, key, value, pairs)
-    batch = to_arrow(read(bytes(builder.build())))
+    return bytes(builder.build())
+
+
+def read_vectorized(data: bytes) -> pa.RecordBatch | None:
+    batch = records.read_batch(memoryview(data))
+    columns = records.read_columns(batch, records.decompress(batch, 1 << 30))
+    return None if columns is None else pa.record_batch(list(columns), schema=DEFAULT_SCHEMA)
+
+
+@given(rows, st.data())
+def test_records_survive_the_conversion_to_arrow_and_back(rows, data):
+    batch = to_arrow(read(encode(rows)))
 
     start = data.draw(st.integers(0, len(rows) - 1))
     offsets = [10**12 + 1000 * row for row in range(start, len(rows))]
@@ -62,6 +72,19 @@ def test_records_survive_the_conversion_to_arrow_and_back(rows, data):
     assert (count, written.leader_epoch, written.next_offset) == (len(offsets), 7, offsets[-1] + 3)
     assert as_rows(parse_records(encoded)) == rows[start:]
     assert [record.offset for record in parse_records(encoded)] == offsets
+
+
+@given(rows)
+def test_vectorized_reader_returns_the_same_columns_as_the_loop(rows):
+    data = encode([(key, value, [], timestamp) for key, value, _, timestamp in (rows * 300)[:300]])
+    assert read_vectorized(data) == to_arrow(read(data, limit=1 << 30))
+
+
+@pytest.mark.parametrize("unusual", [(None, b"v", [("h", b"")], 5), (None, b"v", [], -1)])
+@pytest.mark.parametrize("position", [0, 150, 300])
+def test_vectorized_reader_leaves_headers_and_missing_timestamps_to_the_loop(unusual, position):
+    rows = [(None, b"v", [], 5)] * 300
+    assert read_vectorized(encode([*rows[:position], unusual, *rows[position:]])) is None
 
 
 @pytest.mark.parametrize(("max_bytes", "count"), [(0, 1), (61 + 2 * 107 + 5, 2), (1 << 20, 5)])
@@ -138,6 +161,34 @@ def test_invalid_batch_is_rejected(data, error):
         read(data)
 
 
+def mutate(original: bytes, rng: random.Random) -> bytes:
+    """Changes a few bytes of a batch, and corrects its length and its CRC."""
+    mutated = bytearray(original)
+    for _ in range(rng.randint(1, 3)):
+        at = rng.randrange(21, len(mutated))
+        mutated[at : at + rng.choice([1, 1, 1, 5])] = rng.choice([b"", b"\xff" * 5, b"\0", rng.randbytes(1)])
+    struct.pack_into(">i", mutated, 8, len(mutated) - 12)
+    struct.pack_into(">I", mutated, 17, google_crc32c.value(bytes(mutated[21:])))
+    return bytes(mutated)
+
+
+def test_vectorized_reader_accepts_a_mutated_batch_only_if_the_loop_reads_the_same_records(soak):
+    rng = random.Random(0)
+    blobs = [None, b"", b"ab", bytes(64)]
+    original = encode([(rng.choice(blobs), rng.choice(blobs), [], rng.randrange(10**6)) for _ in range(300)])
+    accepted = 0
+    for _ in range(1_000 * soak):
+        mutated = mutate(original, rng)
+        try:
+            rows = read_vectorized(mutated)
+        except (CorruptRecord, InvalidRecord, RecordTooLarge):  # The header is invalid.
+            continue
+        if rows is not None:
+            accepted += 1
+            assert rows == to_arrow(read(mutated))
+    assert accepted
+
+
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "xerial", "lz4", "zstd"])
 def test_mutated_batch_with_a_valid_crc_is_converted_or_rejected(codec, soak):
     rng = random.Random(codec)
@@ -149,14 +200,8 @@ def test_mutated_batch_with_a_valid_crc_is_converted_or_rejected(codec, soak):
     )
     accepted = 0
     for _ in range((3_000 if codec == "none" else 400) * soak):
-        mutated = bytearray(original)
-        for _ in range(rng.randint(1, 3)):
-            at = rng.randrange(21, len(mutated))
-            mutated[at : at + rng.choice([1, 1, 1, 5])] = rng.choice([b"", b"\xff" * 5, b"\0", rng.randbytes(1)])
-        struct.pack_into(">i", mutated, 8, len(mutated) - 12)
-        struct.pack_into(">I", mutated, 17, google_crc32c.value(bytes(mutated[21:])))
         try:
-            parsed = read(bytes(mutated))
+            parsed = read(mutate(original, rng))
         except (CorruptRecord, InvalidRecord, RecordTooLarge):
             continue
         accepted += 1
