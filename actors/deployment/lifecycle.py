@@ -271,6 +271,8 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
 
 def _first_node(reports: list[NodeReport], selector: dict[str, str]) -> NodeReport:
     """Returns the node for the first coordinator of a new cluster."""
+    if all(node.is_draining for node in reports):
+        raise ConfigError("All Ray nodes are shutting down. Wait until Ray has stopped, or add a node.")
     eligible = eligible_nodes(reports, selector)
     if not eligible:
         found = "; ".join(

@@ -245,6 +245,8 @@ def _start_head() -> None:
         stderr=subprocess.STDOUT,
         text=True,
         start_new_session=True,
+        # After SIGTERM, Ray would wait 30 s for the remaining actors to exit. Those of Ray Data never do.
+        env={"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0", **os.environ},
     )
     head = ProcessId.of(child.pid)
     output: list[str] = []

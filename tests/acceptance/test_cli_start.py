@@ -70,7 +70,9 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     assert user.json("doctor")["healthy"]
     assert not user.json("shutdown", "--name", "other")["stopped"]
 
-    advice = shlex.split(user.run(*COMMAND, "shutdown").stdout.splitlines()[-1])
+    stopped = user.run(*COMMAND, "shutdown")
+    assert not stopped.stderr, "Ray stops although the actors of Ray Data are still running"
+    advice = shlex.split(stopped.stdout.splitlines()[-1])
     assert advice[:2] == ["rayqueue", "start"]
     restarted = user.json(*advice[1:])
     assert (restarted["data_dir"], restarted["bootstrap_servers"]) == (str(data_dir), status["bootstrap_servers"])
