@@ -86,7 +86,7 @@ def run(
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about 15 minutes. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes about 20 minutes. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
     workloads = _select(names)

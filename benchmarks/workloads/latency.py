@@ -116,7 +116,6 @@ FSYNC = _workload(
     lingers_ms={RAYQUEUE: (0,), KAFKA: (0,)},
     p50_target=None,
     p99_target=None,
-    in_chart=False,
 )
 RF3 = _workload(
     "latency-rf3",
@@ -136,4 +135,5 @@ RF3_12_PARTITIONS = _workload(
     lingers_ms={RAYQUEUE: (0, 2), KAFKA: (0, 2)},
     p50_target=0.7,
     p99_target=0.7,
+    in_chart=False,  # Three JVMs can saturate a small machine at this rate, which inflates Kafka's latency.
 )
