@@ -37,7 +37,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.batches import decode, unpack_entries
 from rayqueue.protocol.ipc import wire_crc_of
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 from rayqueue.protocol.small_batches import WRITE_RECORDS_MAX, write_message
 
 log = logging.getLogger(__name__)
@@ -275,12 +275,11 @@ def _encode_batch(records: Sequence[EncodedRecord], timestamp: int) -> tuple[Buf
     keys, values = [key for key, _ in records], [value for _, value in records]
     if len(records) <= WRITE_RECORDS_MAX:
         return write_message(keys, values, None, [timestamp] * len(records))
-    timestamps = pa.py_buffer(np.full(len(records), timestamp, np.int64))
     columns = [
         binary_array(keys),
         binary_array(values),
         nulls(len(records), HEADERS_TYPE),
-        pa.Array.from_buffers(TIMESTAMP_TYPE, len(records), [None, timestamps]),
+        timestamp_array(np.full(len(records), timestamp, np.int64)),
     ]
     message = pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA).serialize()
     return message, wire_crc_of(message)

@@ -26,6 +26,7 @@ from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
 from rayqueue.protocol.kafka.records import KafkaBatch, KafkaColumns, KafkaRecords
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.protocol.schemas import timestamp_array
 from rayqueue.replication.partition import NO_EPOCH, Partition
 
 # Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
@@ -167,7 +168,7 @@ def _to_columns(append: _Append, parsed: KafkaRecords | KafkaColumns) -> list[pa
     if not append.topic.typed:
         return records.default_columns(parsed)
     columns = json_codec(append.topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
-    return [*columns, records.timestamp_column(parsed.timestamps)]
+    return [*columns, timestamp_array(parsed.timestamps)]
 
 
 def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) -> tuple[ProduceBatch, Buffer]:

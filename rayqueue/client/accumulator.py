@@ -53,7 +53,7 @@ from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.ipc import declared_decompressed_size
-from rayqueue.protocol.schemas import HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, deserialize_schema, nulls
+from rayqueue.protocol.schemas import HEADERS_TYPE, binary_array, deserialize_schema, nulls, timestamp_array
 from rayqueue.protocol.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
 from rayqueue.types import RecordMetadata
 
@@ -340,7 +340,7 @@ class TopicBatch:
                 nulls(count, HEADERS_TYPE) if headers.count(None) == len(headers) else pa.array(headers, HEADERS_TYPE),
             ]
         self.timestamps = times = np.fromiter(self.timestamps, np.int64, count)
-        columns.append(pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, pa.py_buffer(times // NS_PER_MS)]))
+        columns.append(timestamp_array(times // NS_PER_MS))
         table = pa.RecordBatch.from_arrays(columns, schema=topic.schema)
         chosen = [None if options is None else options.partition for options in self.options or ()]
         if chosen.count(None) == len(chosen):

@@ -53,7 +53,15 @@ from rayqueue.protocol.column_types import (
     with_children,
     with_fields,
 )
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE, data_fields, declared_type, leaf_types, nulls
+from rayqueue.protocol.schemas import (
+    DEFAULT_SCHEMA,
+    TIMESTAMP_TYPE,
+    data_fields,
+    declared_type,
+    leaf_types,
+    nulls,
+    timestamp_array,
+)
 
 log = logging.getLogger("rayqueue.client")
 
@@ -975,7 +983,7 @@ class TableConverter:
         if column is None:
             times = np.empty(rows, dtype=np.int64)
             times.fill(now_ms)
-            return pa.Array.from_buffers(TIMESTAMP_TYPE, rows, [None, pa.py_buffer(times)])
+            return timestamp_array(times)
         try:
             if pa.types.is_integer(column.type):
                 column = column.cast(pa.int64()).cast(TIMESTAMP_TYPE)

@@ -31,7 +31,7 @@ from rayqueue.protocol.batch_header import (
     BatchHeader,
     count_valid_entries,
 )
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE, deserialize_schema, metadata_column, serialize_schema
+from rayqueue.protocol.schemas import deserialize_schema, metadata_column, serialize_schema, timestamp_array
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
@@ -219,8 +219,7 @@ def _with_timestamp(batch: pa.RecordBatch, name: str, timestamp: int) -> pa.Reco
     index = batch.schema.get_field_index(name)
     if index < 0:
         return batch
-    values = np.full(batch.num_rows, timestamp, np.int64)
-    column = pa.Array.from_buffers(TIMESTAMP_TYPE, batch.num_rows, [None, pa.py_buffer(values)])
+    column = timestamp_array(np.full(batch.num_rows, timestamp, np.int64))
     return batch.set_column(index, batch.schema.field(index), column)
 
 

@@ -139,6 +139,12 @@ def deserialize_schema(data: bytes) -> pa.Schema:
         raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error}") from error
 
 
+def timestamp_array(times_ms: Sequence[int] | np.ndarray) -> pa.Array:
+    """Returns times in milliseconds since the epoch as an array of `TIMESTAMP_TYPE`. An int64 array is not copied."""
+    values = np.ascontiguousarray(times_ms, np.int64)
+    return pa.Array.from_buffers(TIMESTAMP_TYPE, len(values), [None, pa.py_buffer(values)])
+
+
 def binary_array(values: Sequence[bytes | None]) -> pa.Array:
     """Returns the values as an Arrow binary array.
 

@@ -39,7 +39,7 @@ from rayqueue.protocol.batch_header import (
 )
 from rayqueue.protocol.batches import Entries, Offsets, decode, int64_values, offsets_of
 from rayqueue.protocol.column_types import validity, value_offsets
-from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls, timestamp_array
 
 MAGIC = 2
 TRANSACTIONAL = 1 << 4
@@ -315,12 +315,7 @@ def default_columns(records: KafkaRecords) -> list[pa.Array]:
     count = len(records.keys)
     keys = nulls(count, pa.binary()) if records.keys.count(None) == count else binary_array(records.keys)
     headers = nulls(count, HEADERS_TYPE) if records.headers is None else _headers_column(records.headers)
-    return [keys, binary_array(records.values), headers, timestamp_column(records.timestamps)]
-
-
-def timestamp_column(timestamps: Sequence[int] | Offsets) -> pa.Array:
-    """Returns the log's timestamp column for times in milliseconds since the epoch."""
-    return pa.Array.from_buffers(TIMESTAMP_TYPE, len(timestamps), [None, pa.py_buffer(np.array(timestamps, np.int64))])
+    return [keys, binary_array(records.values), headers, timestamp_array(records.timestamps)]
 
 
 def _headers_column(headers: list[HeaderPairs | None]) -> pa.Array:
@@ -368,7 +363,7 @@ def read_columns(batch: KafkaBatch, data: bytes) -> KafkaColumns | None:
         _gather(data, key_starts, key_lengths),
         _gather(data, value_starts, value_lengths),
         nulls(batch.record_count, HEADERS_TYPE),
-        timestamp_column(batch.base_timestamp + deltas),
+        timestamp_array(batch.base_timestamp + deltas),
     )
 
 
