@@ -26,14 +26,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from rayqueue.actors.coordinator_client import CoordinatorClient, MetadataLoader
-from rayqueue.actors.data_files import read_json, read_port, write_file, write_json
-from rayqueue.actors.options import Address, BrokerOptions, CoordinatorOptions, ProcessReport
+from rayqueue._internal.backoff import doubled
+from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.process import exit_process
 from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
-from rayqueue.backoff import doubled
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -48,6 +45,10 @@ from rayqueue.net.server import Server
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
+from rayqueue.server.coordination.metadata import ClusterState, Record
+from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
+from rayqueue.server.data_files import read_json, read_port, write_file, write_json
+from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, ProcessReport
 
 log = logging.getLogger(__name__)
 
@@ -66,18 +67,6 @@ RETRY_BACKOFF_MAX_S = 1.0
 PORT_RETRY_S = 0.1
 # An exiting predecessor frees its port within this time. After that, the port belongs to another program.
 PORT_WAIT_S = 10.0
-
-_BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def boot_ms() -> int:
-    """Returns the clock for deadlines, in milliseconds. It is monotonic and advances while the machine is suspended."""
-    return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
-
-
-def wall_ms() -> int:
-    """Returns the clock for timestamps and retention, in milliseconds since the epoch."""
-    return time.time_ns() // 1_000_000
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

@@ -19,12 +19,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.actors.actor import BrokerActor
-from rayqueue.actors.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
-from rayqueue.actors.data_files import read_json, write_json
-from rayqueue.actors.kafka.handlers import serve_kafka_clients
-from rayqueue.actors.options import BrokerOptions
 from rayqueue.actors.supervisor import Supervised, Supervisor
-from rayqueue.coordination.metadata import ClusterState, Record, describe_cluster
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
@@ -34,7 +29,12 @@ from rayqueue.protocol.groups import (
     GroupCoordinatorAddress,
 )
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
-from rayqueue.storage.log import QUARANTINE_SUFFIX
+from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
+from rayqueue.server.coordination.metadata import ClusterState, Record, describe_cluster
+from rayqueue.server.data_files import read_json, write_json
+from rayqueue.server.kafka.handlers import serve_kafka_clients
+from rayqueue.server.options import BrokerOptions
+from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 
 log = logging.getLogger(__name__)
 

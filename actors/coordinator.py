@@ -21,12 +21,55 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
-from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor, boot_ms, wall_ms
-from rayqueue.actors.cluster_service import describe_or_create
+from rayqueue._internal.backoff import doubled
+from rayqueue._internal.clock import boot_ms, wall_ms
+from rayqueue._internal.files import FileSystem, OsFiles
+from rayqueue._internal.validation import validate
+from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
-from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
-from rayqueue.actors.metadata_publisher import MetadataPublisher, PublishedLog
-from rayqueue.actors.options import (
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    NotController,
+    ProcessReplaced,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+)
+from rayqueue.format.schemas import (
+    DEFAULT_SCHEMA,
+    data_fields,
+    declared_type,
+    deserialize_schema,
+    parse_typed_schema,
+    serialize_schema,
+)
+from rayqueue.net.addresses import format_addresses
+from rayqueue.net.framing import Buffer
+from rayqueue.net.server import ServerConnection
+from rayqueue.protocol import controller as rpc
+from rayqueue.protocol.api import Api
+from rayqueue.protocol.metrics import ControllerMetrics, ProcessMetrics
+from rayqueue.server.cluster_service import describe_or_create
+from rayqueue.server.coordination import node as effects
+from rayqueue.server.coordination.brokers import SessionTimeouts
+from rayqueue.server.coordination.controller import (
+    COMMAND_BYTES_MAX,
+    MAX_WAIT_MS,
+    Call,
+    Controller,
+    FormatCluster,
+    LogMessage,
+    Publish,
+    Stalled,
+    Tick,
+)
+from rayqueue.server.coordination.metadata import describe_cluster
+from rayqueue.server.coordination.node import CoordinatorNode
+from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
+from rayqueue.server.coordination.topics import ControllerContext
+from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
+from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
+from rayqueue.server.options import (
     Address,
     ClusterOverview,
     CoordinatorOptions,
@@ -38,52 +81,10 @@ from rayqueue.actors.options import (
     group_coordinator_name,
     replica_name,
 )
-from rayqueue.actors.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
-from rayqueue.backoff import doubled
-from rayqueue.coordination import node as effects
-from rayqueue.coordination.brokers import SessionTimeouts
-from rayqueue.coordination.controller import (
-    COMMAND_BYTES_MAX,
-    MAX_WAIT_MS,
-    Call,
-    Controller,
-    FormatCluster,
-    LogMessage,
-    Publish,
-    Stalled,
-    Tick,
-)
-from rayqueue.coordination.metadata import describe_cluster
-from rayqueue.coordination.node import CoordinatorNode
-from rayqueue.coordination.planner import UNRESPONSIVE_MS
-from rayqueue.coordination.topics import ControllerContext
-from rayqueue.errors import (
-    BrokerNotAvailable,
-    NotController,
-    ProcessReplaced,
-    RayQueueError,
-    RequestTimeout,
-    StorageError,
-)
-from rayqueue.net.addresses import format_addresses
-from rayqueue.net.framing import Buffer
-from rayqueue.net.server import ServerConnection
-from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.metrics import ControllerMetrics, ProcessMetrics
-from rayqueue.protocol.schemas import (
-    DEFAULT_SCHEMA,
-    data_fields,
-    declared_type,
-    deserialize_schema,
-    parse_typed_schema,
-    serialize_schema,
-)
-from rayqueue.raft import messages as raft
-from rayqueue.raft.raft import QuorumStatus, RaftConfig, RaftNode
-from rayqueue.raft.storage import RaftStorage
-from rayqueue.storage.files import FileSystem, OsFiles
-from rayqueue.validation import validate
+from rayqueue.server.raft import messages as raft
+from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
+from rayqueue.server.raft.storage import RaftStorage
+from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
 
 log = logging.getLogger(__name__)
 

@@ -19,15 +19,15 @@ from pathlib import Path
 
 import msgspec
 
-from rayqueue.actors.data_files import read_json, write_json
-from rayqueue.actors.options import Address, MetadataReplica
+from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.supervisor import ProcessLock
-from rayqueue.coordination.recovery import QuorumRecovery, recover
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
-from rayqueue.raft.log import RaftLog
-from rayqueue.raft.messages import InstallSnapshot, Membership, Voter, first_entries
-from rayqueue.raft.storage import RaftStorage, open_or_rejoin, read_state
-from rayqueue.storage.files import FileSystem, OsFiles
+from rayqueue.server.coordination.recovery import QuorumRecovery, recover
+from rayqueue.server.data_files import read_json, write_json
+from rayqueue.server.options import Address, MetadataReplica
+from rayqueue.server.raft.log import RaftLog
+from rayqueue.server.raft.messages import InstallSnapshot, Membership, Voter, first_entries
+from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The `GroupCoordinator` actor, which serves the consumer groups of the shards that its broker leads.
 
 The actor stores all its state in the offsets topic, and loads each shard from one partition of it. It passes requests,
-commits, metadata and the time to the shard's state machine (`rayqueue.groups.coordinator`).
+commits, metadata and the time to the shard's state machine (`rayqueue.server.groups.coordinator`).
 """
 
 from __future__ import annotations
@@ -12,26 +12,27 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from rayqueue.actors.actor import BrokerActor, boot_ms, wall_ms
-from rayqueue.actors.group_log import ShardLeader, ShardLog
-from rayqueue.actors.options import BrokerOptions, ProcessReport
-from rayqueue.backoff import doubled
+from rayqueue._internal.backoff import doubled
+from rayqueue._internal.clock import boot_ms, wall_ms
+from rayqueue._internal.validation import validate
+from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, TopicRecord
-from rayqueue.coordination.topics import GROUPS_RECORD_BYTES_MAX
 from rayqueue.errors import CorruptRecord, NotGroupCoordinator, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.groups import coordinator as groups
-from rayqueue.groups.assignors import TopicMetadata, Topics
-from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.groups.records import ShardOwner
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
 from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.validation import validate
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, TopicRecord
+from rayqueue.server.coordination.topics import GROUPS_RECORD_BYTES_MAX
+from rayqueue.server.group_log import ShardLeader, ShardLog
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.assignors import TopicMetadata, Topics
+from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.server.groups.records import ShardOwner
+from rayqueue.server.options import BrokerOptions, ProcessReport
 
 log = logging.getLogger(__name__)
 

@@ -19,25 +19,25 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
+from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.actor import BrokerActor
-from rayqueue.actors.cluster_service import ClusterService
-from rayqueue.actors.data_files import open_private, read_json, write_json
-from rayqueue.actors.kafka.fetch import FetchApi
-from rayqueue.actors.kafka.handlers import serve_kafka_clients
-from rayqueue.actors.kafka.log_apis import LogApis
-from rayqueue.actors.kafka.partitions import LocalPartitions
-from rayqueue.actors.kafka.produce import ProduceApi
-from rayqueue.actors.options import BrokerOptions, ProcessReport
-from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import REGISTER_REPLICA_ACTOR, RegisterReplicaActor
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
-from rayqueue.replication.apis import ReplicaApis
-from rayqueue.replication.context import ReplicaContext
-from rayqueue.replication.replica_manager import ReplicaManager
-from rayqueue.storage.files import FileSystem, OsFiles
+from rayqueue.server.cluster_service import ClusterService
+from rayqueue.server.coordination.metadata import ClusterState, Record
+from rayqueue.server.data_files import open_private, read_json, write_json
+from rayqueue.server.kafka.fetch import FetchApi
+from rayqueue.server.kafka.handlers import serve_kafka_clients
+from rayqueue.server.kafka.log_apis import LogApis
+from rayqueue.server.kafka.partitions import LocalPartitions
+from rayqueue.server.kafka.produce import ProduceApi
+from rayqueue.server.options import BrokerOptions, ProcessReport
+from rayqueue.server.replication.apis import ReplicaApis
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.replica_manager import ReplicaManager
 
 log = logging.getLogger(__name__)
 

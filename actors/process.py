@@ -17,7 +17,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
-from rayqueue.actors.data_files import make_private_directory, open_private
+from rayqueue.server.data_files import make_private_directory, open_private
 
 log = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rayqueue.actors.data_files import make_private_directory, open_private
 from rayqueue.actors.process import ProcessId
 from rayqueue.errors import StorageError
+from rayqueue.server.data_files import make_private_directory, open_private
 
 log = logging.getLogger(__name__)
 

@@ -9,5 +9,5 @@ Run `python -m benchmarks --help` from the root of the repository. To read the c
 * `multihost.py` builds a Ray cluster of three hosts on one machine, and runs the benchmarks on it.
 * `metrics.py` and `results.py` define what is recorded. `report.py` and `chart.py` present it.
 
-The load generator is `rayqueue.perf`.
+The load generator is `rayqueue.cli.perf`.
 """

@@ -21,7 +21,7 @@ import psutil
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayqueue.perf.latency import use_precise_timers
+from rayqueue.cli.perf.latency import use_precise_timers
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ import pyarrow.compute as pc
 import ray.data
 
 import rayqueue
-from rayqueue.demo.data import FLIGHTS_SCHEMA, read_flights
+from rayqueue.cli.demo.data import FLIGHTS_SCHEMA, read_flights
 
 CLUSTER, GROUP = "ingest", "delays"
 SOURCE = ["source_partition", "source_offset"]  # These columns identify duplicate output rows.

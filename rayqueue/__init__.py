@@ -21,13 +21,15 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from rayqueue import errors, fork_detection  # noqa: F401
+from rayqueue import errors
+from rayqueue._internal import fork_detection  # noqa: F401
 from rayqueue.errors import RayQueueError
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
     from rayqueue import aio, testing
     from rayqueue.admin import AdminClient, NewTopic
+    from rayqueue.client.consumer.message import Message
     from rayqueue.cluster import connect, shutdown, start, status
     from rayqueue.consumer import Consumer, OffsetAndTimestamp
     from rayqueue.data.datasink import write_topic
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
     from rayqueue.data.topic_range import TopicRange, topic_range
     from rayqueue.data.train import train_iterator
     from rayqueue.data.writer import TopicWrite, written_by
-    from rayqueue.message import Message
     from rayqueue.producer import Producer
 
 __version__ = "0.1.0"
@@ -81,7 +82,7 @@ __all__ = [
 _LAZY = {
     "AdminClient": "rayqueue.admin",
     "Consumer": "rayqueue.consumer",
-    "Message": "rayqueue.message",
+    "Message": "rayqueue.client.consumer.message",
     "NewTopic": "rayqueue.admin",
     "OffsetAndTimestamp": "rayqueue.consumer",
     "Producer": "rayqueue.producer",

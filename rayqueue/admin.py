@@ -10,9 +10,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.client.admin_core import AdminCore, admin_settings
-from rayqueue.client.arguments import PartitionLike, PartitionMap
-from rayqueue.client.descriptions import (
+from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
     ConfigEntry,
@@ -24,12 +23,13 @@ from rayqueue.client.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
-from rayqueue.client.drivers import BlockingDriver
-from rayqueue.client.scheduler import Operation
-from rayqueue.cluster_status import ClusterStatus, GroupStatus
+from rayqueue.client.arguments import PartitionLike, PartitionMap
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
+from rayqueue.health.status import ClusterStatus, GroupStatus
 from rayqueue.types import TopicPartition
 
 __all__ = [

@@ -22,8 +22,17 @@ from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.client.accumulator import OnDelivery
-from rayqueue.client.admin_core import AdminCore, admin_settings
+from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.descriptions import (
+    ClusterDescription,
+    ConfigEntry,
+    GroupDescription,
+    GroupSummary,
+    NewTopic,
+    OffsetReset,
+    PartitionReassignment,
+    TopicDescription,
+)
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -37,7 +46,7 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.consumer_core import (
+from rayqueue.client.consumer.core import (
     ConsumerCore,
     RebalanceCallback,
     parse_callbacks,
@@ -48,25 +57,16 @@ from rayqueue.client.consumer_core import (
     parse_stop_at,
     parse_times,
 )
-from rayqueue.client.descriptions import (
-    ClusterDescription,
-    ConfigEntry,
-    GroupDescription,
-    GroupSummary,
-    NewTopic,
-    OffsetReset,
-    PartitionReassignment,
-    TopicDescription,
-)
-from rayqueue.client.drivers import AsyncioDriver, resolve
-from rayqueue.client.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
-from rayqueue.client.producer_core import ProducerCore, WouldBlock
-from rayqueue.client.scheduler import Operation
-from rayqueue.client.serialization import Headers
-from rayqueue.client.subscription_state import Subscription
+from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.subscription_state import Subscription
+from rayqueue.client.network.drivers import AsyncioDriver, resolve
+from rayqueue.client.network.scheduler import Operation
+from rayqueue.client.producer.accumulator import OnDelivery
+from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
+from rayqueue.client.values.serialization import Headers
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError
-from rayqueue.message import Message
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.types import RecordMetadata, TopicPartition, Watermarks
 

@@ -13,23 +13,23 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
+from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 from rayqueue.actors.deployment.status import collect_status
-from rayqueue.actors.options import ClusterOverview
 from rayqueue.admin import AdminClient, with_groups
-from rayqueue.client import discovery
-from rayqueue.cluster_status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import byte_size
-from rayqueue.coordination.drains import RemoveBroker
-from rayqueue.coordination.placement import Location, plan_rebalance
-from rayqueue.coordination.planner import check_selector
-from rayqueue.coordination.recovery import QuorumRecovery
-from rayqueue.coordination.topics import check_cluster_config
 from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
-from rayqueue.progress import progress_bar
+from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.placement import Location, plan_rebalance
+from rayqueue.server.coordination.planner import check_selector
+from rayqueue.server.coordination.recovery import QuorumRecovery
+from rayqueue.server.coordination.topics import check_cluster_config
+from rayqueue.server.options import ClusterOverview
 
 __all__ = [
     "Cluster",

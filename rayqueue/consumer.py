@@ -28,7 +28,7 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.consumer_core import (
+from rayqueue.client.consumer.core import (
     ConsumerCore,
     RebalanceCallback,
     parse_callbacks,
@@ -39,12 +39,12 @@ from rayqueue.client.consumer_core import (
     parse_stop_at,
     parse_times,
 )
-from rayqueue.client.drivers import BlockingDriver, CallbackThread
-from rayqueue.client.scheduler import Operation
-from rayqueue.client.subscription_state import Subscription
+from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.subscription_state import Subscription
+from rayqueue.client.network.drivers import BlockingDriver, CallbackThread
+from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
-from rayqueue.message import Message
 from rayqueue.types import OffsetAndTimestamp, TopicPartition, Watermarks
 
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]

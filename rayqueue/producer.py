@@ -13,14 +13,14 @@ from time import time_ns
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
-from rayqueue.client.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
 from rayqueue.client.arguments import timeout_seconds
-from rayqueue.client.drivers import BlockingDriver, Driver
-from rayqueue.client.futures import BatchFuture, FutureContext, RecordFuture
-from rayqueue.client.idempotence import FixedIdentity
-from rayqueue.client.producer_core import ProducerCore, WouldBlock
-from rayqueue.client.scheduler import Operation
-from rayqueue.client.serialization import RECORD_OVERHEAD, Headers, make_serializer
+from rayqueue.client.network.drivers import BlockingDriver, Driver
+from rayqueue.client.network.scheduler import Operation
+from rayqueue.client.producer.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
+from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
+from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.values.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.errors import ClientClosed

@@ -15,7 +15,7 @@ import psutil
 import pyarrow as pa
 import pytest
 
-from rayqueue.demo import data, report
+from rayqueue.cli.demo import data, report
 from rayqueue.testing import wait_until
 
 ROOT = Path(__file__).parent.parent

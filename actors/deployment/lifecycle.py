@@ -11,24 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rayqueue.actors.data_files import new_token
 from rayqueue.actors.deployment import nodes, ray_actors, ray_session
 from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster, uses_ray_client
 from rayqueue.actors.deployment.nodes import LOOPBACK_HOSTS, NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
-from rayqueue.actors.options import (
-    ClusterOverview,
-    CoordinatorOptions,
-    ProcessReport,
-    broker_name,
-    console_name,
-    console_url,
-    coordinator_name,
-)
 from rayqueue.config.broker import BrokerConfig, default_data_dir
-from rayqueue.coordination.drains import RemoveBroker
-from rayqueue.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
-from rayqueue.coordination.recovery import QuorumRecovery
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -38,6 +25,19 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
     from_code,
+)
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.server.coordination.recovery import QuorumRecovery
+from rayqueue.server.data_files import new_token
+from rayqueue.server.options import (
+    ClusterOverview,
+    CoordinatorOptions,
+    ProcessReport,
+    broker_name,
+    console_name,
+    console_url,
+    coordinator_name,
 )
 
 log = logging.getLogger("rayqueue.cluster")

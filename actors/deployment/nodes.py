@@ -20,10 +20,10 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
-from rayqueue.actors.options import MetadataReplica
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.planner import Node, eligible_nodes, least_loaded
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, RayQueueError, StorageError
+from rayqueue.server.coordination.planner import Node, eligible_nodes, least_loaded
+from rayqueue.server.options import MetadataReplica
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -173,7 +173,7 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for module in ("coordinator", "group_coordinator", "partition_replica", "deployment.ray_actors"):
                 importlib.import_module(f"rayqueue.actors.{module}")
-            from rayqueue.actors.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, read_token
+            from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, read_token
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         tokens = {"token": read_token(root / CLIENT_TOKEN_FILE), "member_token": read_token(root / MEMBER_TOKEN_FILE)}

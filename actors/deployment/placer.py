@@ -13,18 +13,18 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from rayqueue.actors.actor import boot_ms
+from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import nodes as probes
 from rayqueue.actors.deployment.nodes import NodeReport, node_options
-from rayqueue.actors.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
-from rayqueue.coordination.brokers import RetireCoordinators
-from rayqueue.coordination.drains import RemoveBroker
-from rayqueue.coordination.placement import DEFAULT_POOL_SIZE_MAX
-from rayqueue.coordination.planner import ClusterView, Plan, Planner, eligible_nodes
 from rayqueue.errors import ConfigError, NotController, RayQueueError
-from rayqueue.raft.messages import Voter
-from rayqueue.raft.raft import QuorumStatus
+from rayqueue.server.coordination.brokers import RetireCoordinators
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.placement import DEFAULT_POOL_SIZE_MAX
+from rayqueue.server.coordination.planner import ClusterView, Plan, Planner, eligible_nodes
+from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
+from rayqueue.server.raft.messages import Voter
+from rayqueue.server.raft.raft import QuorumStatus
 
 log = logging.getLogger(__name__)
 

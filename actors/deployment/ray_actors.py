@@ -21,7 +21,10 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
-from rayqueue.actors.options import (
+from rayqueue.actors.process import set_up_process
+from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.options import (
     ActorOptions,
     Address,
     BrokerOptions,
@@ -34,10 +37,7 @@ from rayqueue.actors.options import (
     group_coordinator_name,
     replica_name,
 )
-from rayqueue.actors.process import set_up_process
-from rayqueue.coordination.drains import RemoveBroker
-from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
-from rayqueue.raft.messages import Voter
+from rayqueue.server.raft.messages import Voter
 
 log = logging.getLogger(__name__)
 
@@ -152,8 +152,8 @@ class GroupCoordinator(_RayActor):
 
 class Console(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
+        from rayqueue.actors import console as actor
         from rayqueue.actors.deployment import ray_session
-        from rayqueue.console import actor
 
         set_up_process(options.log_file, options.log_level)
         self._server = actor.Console(options, ray_session.dashboard_url())

@@ -7,7 +7,20 @@ from rayqueue.actors.deployment.jobs import on_cluster
 from rayqueue.actors.deployment.lifecycle import overview
 from rayqueue.actors.deployment.nodes import list_nodes
 from rayqueue.actors.deployment.ray_actors import ActorName
-from rayqueue.actors.options import (
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
+from rayqueue.health.status import (
+    ClusterStatus,
+    ProcessStatus,
+    drain_problems,
+    partition_problems,
+    process_problems,
+    topic_status,
+)
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.kafka import apis
+from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
+from rayqueue.server.options import (
     ClusterOverview,
     ProcessReport,
     broker_name,
@@ -16,19 +29,6 @@ from rayqueue.actors.options import (
     group_coordinator_name,
     replica_name,
 )
-from rayqueue.cluster_status import (
-    ClusterStatus,
-    ProcessStatus,
-    drain_problems,
-    partition_problems,
-    process_problems,
-    topic_status,
-)
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.planner import UNRESPONSIVE_MS
-from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
-from rayqueue.net.addresses import format_address
-from rayqueue.protocol.kafka import apis
 
 OVERVIEW_TIMEOUT_S = 5.0
 
@@ -153,7 +153,7 @@ def _describe_process(name: ActorName, report: ProcessReport, is_standby: bool, 
         log_file=report.log_file,
         started_ms=report.started_ms,
         coordinator_id=name.member_id if is_coordinator else -1,
-        standing=report.quorum_role,
+        quorum_role=report.quorum_role,
         drain=drain,
         kafka_node_id=apis.node_id(name.member_id, slot) if role == "replica" else apis.NO_NODE,
     )

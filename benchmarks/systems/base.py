@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from benchmarks.nodes import Node
-from rayqueue.perf.clients import Reader, Writer
+from rayqueue.cli.perf.clients import Reader, Writer
 
 if TYPE_CHECKING:
     import ray.data

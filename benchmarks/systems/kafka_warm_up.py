@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from benchmarks.nodes import Worker
 from benchmarks.systems.base import Clients, System
-from rayqueue.perf.payload import random_table
-from rayqueue.perf.throughput import (
+from rayqueue.cli.perf.payload import random_table
+from rayqueue.cli.perf.throughput import (
     READ_TIMEOUT_S,
     consume_records,
     consume_tables,

@@ -13,7 +13,7 @@ import rayqueue
 from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
-from rayqueue.perf.clients import RayqueueReader, RayqueueWriter
+from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
 
 if TYPE_CHECKING:
     import ray.data

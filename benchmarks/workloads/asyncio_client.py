@@ -22,8 +22,8 @@ from benchmarks.systems.base import RAYQUEUE
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.records import PRODUCER_TUNINGS
 from rayqueue import aio
-from rayqueue.perf.payload import checksum_values
-from rayqueue.perf.throughput import READ_TIMEOUT_S, RECORDS_PER_CALL, value_pool
+from rayqueue.cli.perf.payload import checksum_values
+from rayqueue.cli.perf.throughput import READ_TIMEOUT_S, RECORDS_PER_CALL, value_pool
 
 PRODUCE_RATE = Metric("asyncio_produce", "asyncio `produce()`", "records/s", higher_is_better=True, target_ratio=0.7)
 CONSUME_RATE = Metric("asyncio_consume", "asyncio `consume()`", "records/s", higher_is_better=True, target_ratio=0.7)

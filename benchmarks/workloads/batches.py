@@ -20,8 +20,8 @@ from benchmarks.session import Session, Tunings
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Processes, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.records import CONSUMER_TUNINGS
-from rayqueue.perf.payload import checksum_column, random_table
-from rayqueue.perf.throughput import Transfer, consume_tables, produce_tables
+from rayqueue.cli.perf.payload import checksum_column, random_table
+from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_tables
 
 
 def _rate(key: str, title: str, target_ratio: float | None) -> Metric:

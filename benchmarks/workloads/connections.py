@@ -18,8 +18,8 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import Clients
 from benchmarks.workloads.base import VALUE_SIZE, Workload
-from rayqueue.perf.payload import random_table
-from rayqueue.perf.throughput import Transfer
+from rayqueue.cli.perf.payload import random_table
+from rayqueue.cli.perf.throughput import Transfer
 
 THROUGHPUT = Metric(
     "connections", "Throughput with 1,000 connections", "records/s", higher_is_better=True, target_ratio=0.7

@@ -14,8 +14,8 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
-from rayqueue.perf.latency import percentiles_ms, receive_latencies, send_at_rate
-from rayqueue.perf.throughput import Transfer
+from rayqueue.cli.perf.latency import percentiles_ms, receive_latencies, send_at_rate
+from rayqueue.cli.perf.throughput import Transfer
 
 MEASURED_S = 1.5
 LEAD_IN_S = 0.2  # The records at the start of a round are not measured.

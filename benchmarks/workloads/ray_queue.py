@@ -19,8 +19,8 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import RAYQUEUE
 from benchmarks.workloads.base import VALUE_SIZE, Workload
-from rayqueue.perf.clients import RayqueueReader
-from rayqueue.perf.payload import random_values
+from rayqueue.cli.perf.clients import RayqueueReader
+from rayqueue.cli.perf.payload import random_values
 
 ITEM_RATE = Metric("awaited_items", "Awaited items", "items/s", higher_is_better=True, target_ratio=6)
 

@@ -14,8 +14,8 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session, Tunings
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
-from rayqueue.perf.payload import checksum_values
-from rayqueue.perf.throughput import Transfer, consume_records, produce_records, value_pool
+from rayqueue.cli.perf.payload import checksum_values
+from rayqueue.cli.perf.throughput import Transfer, consume_records, produce_records, value_pool
 
 PRODUCE_RATE = Metric(
     "produce_records",

@@ -29,10 +29,10 @@ from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError
 from rayqueue.net.addresses import format_address, format_addresses
 
 if TYPE_CHECKING:
-    from rayqueue.actors.options import ClusterOverview
     from rayqueue.admin import TopicDescription
     from rayqueue.cluster import Cluster
-    from rayqueue.cluster_status import ClusterStatus, TopicStatus
+    from rayqueue.health.status import ClusterStatus, TopicStatus
+    from rayqueue.server.options import ClusterOverview
 
 KAFKA_PORT = 9092
 OVERVIEW_TIMEOUT_S = 5.0
@@ -217,7 +217,7 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
         topics = admin.describe_topics(internal=True)
 
     from rayqueue.admin import with_groups
-    from rayqueue.cluster_status import ClusterStatus, ProcessStatus, partition_problems
+    from rayqueue.health.status import ClusterStatus, ProcessStatus, partition_problems
 
     def process(role: str, broker_id: int, alive: bool, endpoint: str, node_id: str) -> ProcessStatus:
         return ProcessStatus(role, broker_id, -1, "running" if alive else "gone", "", endpoint, 0, node_id, "", "")
@@ -250,7 +250,7 @@ def _status_from_brokers(connection: Connection) -> ClusterStatus:
 
 
 def _topic_status(topic: TopicDescription) -> TopicStatus:
-    from rayqueue.cluster_status import PartitionStatus, TopicStatus
+    from rayqueue.health.status import PartitionStatus, TopicStatus
 
     partitions = [
         PartitionStatus(

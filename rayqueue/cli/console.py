@@ -29,7 +29,7 @@ def console(cluster: str, no_browser: bool, login_url: bool) -> None:
     """
     output.reserve_stdout()
     from rayqueue import cluster as api
-    from rayqueue.client.discovery import discover
+    from rayqueue.client.network.discovery import discover
     from rayqueue.config.clients import AdminConfig
 
     url = api.connect(cluster).console_url

@@ -12,12 +12,12 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.interrupts import deferred_interrupts
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import Connection, connection_options, parsed_by
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.progress import progress_bar
 from rayqueue.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -233,7 +233,7 @@ def _fsync(path: Path) -> None:
 
 def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
-    from rayqueue.client.tables import DEFAULT_TABLE_SCHEMA, TopicLayout
+    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, TopicLayout
 
     return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else TopicLayout(client.topic(topic)).table_schema
 

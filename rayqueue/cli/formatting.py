@@ -13,11 +13,11 @@ import click
 import pyarrow as pa
 
 from rayqueue.cli.options import unescape
-from rayqueue.client.decoding import column_to_storage
-from rayqueue.client.tables import LEADING_COLUMNS
-from rayqueue.protocol.column_types import UUID
-from rayqueue.protocol.json_columns import JsonRows, bytes_to_json, encode_json
-from rayqueue.protocol.schemas import declared_type
+from rayqueue.client.values.decoding import column_to_storage
+from rayqueue.client.values.tables import LEADING_COLUMNS
+from rayqueue.format.column_types import UUID
+from rayqueue.format.json_columns import JsonRows, bytes_to_json, encode_json
+from rayqueue.format.schemas import declared_type
 
 
 class Record(NamedTuple):

@@ -13,7 +13,7 @@ from rayqueue.cli.options import Connection, connection_options, json_option, pa
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
-    from rayqueue.client.descriptions import GroupDescription, GroupMember, GroupOffset
+    from rayqueue.client.admin.descriptions import GroupDescription, GroupMember, GroupOffset
 
 
 @click.group("group")

@@ -9,11 +9,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.decoding import to_declared
+from rayqueue.client.values.decoding import to_declared
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.column_types import ColumnType, validity
-from rayqueue.protocol.json_columns import InvalidJson, JsonRows
-from rayqueue.protocol.schemas import MAX_TIMESTAMP_MS, TIMESTAMP_TYPE, metadata_column
+from rayqueue.format.column_types import ColumnType, validity
+from rayqueue.format.json_columns import InvalidJson, JsonRows
+from rayqueue.format.schemas import MAX_TIMESTAMP_MS, TIMESTAMP_TYPE, metadata_column
 
 # Fields of a record as printed by `topic consume --json`.
 _METADATA_FIELDS = frozenset({"topic", "partition", "offset", "key", "headers"})

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
+from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
 from rayqueue.cli.options import confirm, json_option, parsed_by
 from rayqueue.errors import StorageError
-from rayqueue.progress import progress_bar
 
 if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
     from rayqueue.cli.formatting import Formatter, Record
-    from rayqueue.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
+    from rayqueue.server.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
 
 T = TypeVar("T")
 
@@ -75,7 +75,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     if formatter is not None and (as_json or batches):
         raise click.UsageError("--format cannot be used with --json or --batches.")
     from rayqueue.cli.formatting import compile_format, format_json
-    from rayqueue.storage import inspection
+    from rayqueue.server.storage import inspection
 
     format_record = format_json if as_json else formatter or compile_format(r"%o %T %k %v\n")
     corrupt = False
@@ -144,9 +144,9 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     import pyarrow as pa
 
     from rayqueue.cli.formatting import table_records
-    from rayqueue.client.tables import LEADING_COLUMNS, MetadataColumns
-    from rayqueue.protocol.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.protocol.schemas import DEFAULT_SCHEMA, data_fields
+    from rayqueue.client.values.tables import LEADING_COLUMNS, MetadataColumns
+    from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
+    from rayqueue.format.schemas import DEFAULT_SCHEMA, data_fields
 
     table = pa.Table.from_batches([batch.rows])
     header, count = batch.header, table.num_rows
@@ -180,7 +180,7 @@ def verify(path: Path, as_json: bool) -> None:
     \b
         rayqueue log verify ~/.rayqueue/default
     """
-    from rayqueue.storage.inspection import verify as verify_log
+    from rayqueue.server.storage.inspection import verify as verify_log
 
     reports: list[SegmentReport] = []
     logs = _find_logs(path)
@@ -245,7 +245,7 @@ def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
     \b
         rayqueue log salvage ~/.rayqueue/default/0/partitions/clicks-5f0c2d9e8b7a4c31a6e4d2f0b9c87a15-0
     """
-    from rayqueue.storage import inspection
+    from rayqueue.server.storage import inspection
 
     path = path.resolve()
     if path.parent.name != "partitions" or not _PARTITION_DIRECTORY.fullmatch(path.name):
@@ -310,7 +310,7 @@ def _find_logs(path: Path) -> list[Path]:
 
     If there are no logs, the path itself is returned, so that reading it reports the error.
     """
-    from rayqueue.storage.checkpoint import CHECKPOINT_FILE
+    from rayqueue.format.checkpoint import CHECKPOINT_FILE
 
     if not path.is_dir() or _segments(path):
         return [path]

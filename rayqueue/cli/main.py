@@ -18,11 +18,11 @@ from rayqueue.cli import output
 from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
 from rayqueue.cli.console import console
-from rayqueue.cli.demo import demo
+from rayqueue.cli.demo.command import demo
 from rayqueue.cli.doctor import doctor
 from rayqueue.cli.group import group_commands
 from rayqueue.cli.log import log_commands
-from rayqueue.cli.perf import perf
+from rayqueue.cli.perf.command import perf
 from rayqueue.cli.topic import topic_commands
 from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError

@@ -15,15 +15,15 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 import msgspec
 
+from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, connection_options, parsed_by, unescape
 from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
-from rayqueue.progress import progress_bar
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from rayqueue.client.futures import BatchFuture, RecordFuture
+    from rayqueue.client.producer.futures import BatchFuture, RecordFuture
     from rayqueue.producer import Producer
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
@@ -140,8 +140,8 @@ def produce(
         raise click.UsageError("--key-separator cannot be used with --input-format json.")
     settings = connection.settings()
 
-    from rayqueue.client.descriptions import user_schema
-    from rayqueue.client.metadata import unknown_partition
+    from rayqueue.client.admin.descriptions import user_schema
+    from rayqueue.client.network.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
     from rayqueue.producer import Producer

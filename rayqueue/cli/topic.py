@@ -136,7 +136,7 @@ def create(
     """
     if schema is not None and schema_file is not None:
         raise click.UsageError("--schema cannot be used with --schema-file.")
-    from rayqueue.client.schema_text import parse_schema, read_schema_file
+    from rayqueue.client.values.schema_text import parse_schema, read_schema_file
 
     columns = None
     if schema is not None:

@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from rayqueue import aio
-from rayqueue.actors.actor import BrokerActor
-from rayqueue.actors.coordinator_client import MetadataListener
-from rayqueue.coordination.metadata import ClusterState, Record
 from rayqueue.errors import BrokerNotAvailable, UnknownTopicOrPartition
 from rayqueue.net.addresses import format_addresses
+from rayqueue.server.coordination.metadata import ClusterState, Record
+from rayqueue.server.coordinator_client import MetadataListener
+from rayqueue.server.process import ServerProcess
 
 T = TypeVar("T")
 
@@ -34,10 +34,10 @@ class ConsoleContext:
         coordinator: The client for the active coordinator.
         ready: Set when the metadata has been loaded.
         metadata_listeners: Functions that are called after each change of the metadata, with the arguments of
-            `BrokerActor.on_metadata`. The first call is a snapshot.
+            `ServerProcess.on_metadata`. The first call is a snapshot.
     """
 
-    def __init__(self, actor: BrokerActor, ray_dashboard_url: str) -> None:
+    def __init__(self, actor: ServerProcess, ray_dashboard_url: str) -> None:
         self.ray_dashboard_url = ray_dashboard_url
         self.options = actor.options
         self.connector = actor.connector

@@ -17,7 +17,7 @@ from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.json_columns import bytes_to_json, encode_json
+from rayqueue.format.json_columns import bytes_to_json, encode_json
 
 Batches = Iterable[pa.RecordBatch]
 

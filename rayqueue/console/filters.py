@@ -15,9 +15,9 @@ import pyarrow.compute as pc
 
 from rayqueue.console.records import StorageLayout
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.column_types import ColumnType, flatten, is_text_or_bytes, list_lengths, validity
-from rayqueue.protocol.json_columns import InvalidJson, JsonRows, encode_json
-from rayqueue.protocol.schemas import binary_array
+from rayqueue.format.column_types import ColumnType, flatten, is_text_or_bytes, list_lengths, validity
+from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.format.schemas import binary_array
 
 Mask = npt.NDArray[np.bool_]
 ArrayTest = Callable[[pa.Array], Mask]

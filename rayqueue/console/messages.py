@@ -18,19 +18,19 @@ import pyarrow.compute as pc
 from aiohttp import web
 
 from rayqueue import aio
-from rayqueue.client.decoding import to_declared
+from rayqueue.client.values.decoding import to_declared
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events
 from rayqueue.console.reader import NonNegative, Selection, TopicReader
 from rayqueue.console.reader_threads import READERS, ReaderThreads
 from rayqueue.console.records import TIMESTAMP, StorageLayout
-from rayqueue.coordination.metadata import describe_topic
 from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.protocol.json_columns import InvalidJson, JsonRows
+from rayqueue.format.json_columns import InvalidJson, JsonRows
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.server.coordination.metadata import describe_topic
 from rayqueue.types import TopicPartition
 
 Event = tuple[str, Any]

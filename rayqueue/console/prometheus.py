@@ -17,11 +17,11 @@ from typing import Any
 from aiohttp import web
 from prometheus_client import Metric, generate_latest
 
-from rayqueue.actors.actor import wall_ms
-from rayqueue.client.descriptions import GroupOffset
-from rayqueue.cluster_status import PartitionStatus
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.descriptions import GroupOffset
 from rayqueue.console.sample import BrokerSample, Sample, add_known
 from rayqueue.console.sampler import SAMPLER
+from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
 

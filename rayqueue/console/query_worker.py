@@ -21,12 +21,12 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.decoding import to_storage
+from rayqueue.client.values.decoding import to_storage
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.records import preview_cell, small_slices
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.protocol.column_types import UUID, ColumnType
-from rayqueue.protocol.json_columns import JsonRows, encode_json
+from rayqueue.format.column_types import UUID, ColumnType
+from rayqueue.format.json_columns import JsonRows, encode_json
 
 MAX_ROWS = 1_000
 MAX_RESULT_BYTES = 8 << 20

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.metadata import PartitionQuery, unknown_partition
+from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
 from rayqueue.data.reader import RangeReader

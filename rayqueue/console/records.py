@@ -13,12 +13,12 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.tables import LEADING_COLUMNS, TopicLayout
+from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
 from rayqueue.errors import RecordTooLarge
-from rayqueue.protocol.column_types import ColumnType
-from rayqueue.protocol.json_columns import JsonRows, encode_json
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.json_columns import JsonRows, encode_json
+from rayqueue.format.schemas import declared_type
 from rayqueue.protocol.kafka.json_records import MAX_NAMES_BYTES
-from rayqueue.protocol.schemas import declared_type
 
 # The positions of the metadata columns in a batch.
 PARTITION, OFFSET, TIMESTAMP = 1, 2, 3

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rayqueue.client import descriptions
-from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
-from rayqueue.cluster_status import ClusterStatus, TopicStatus
+from rayqueue.client.admin import descriptions
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
+from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.metrics import ProcessMetrics
 

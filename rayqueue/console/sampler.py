@@ -18,19 +18,9 @@ from typing import TypeVar
 from aiohttp import web
 from msgspec.structs import astuple
 
-from rayqueue.actors.actor import wall_ms
-from rayqueue.actors.options import broker_name, coordinator_name, group_coordinator_name, replica_name
-from rayqueue.client import descriptions
-from rayqueue.client.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
-from rayqueue.cluster_status import (
-    ClusterStatus,
-    ProcessStatus,
-    TopicStatus,
-    drain_problems,
-    partition_problems,
-    process_problems,
-    topic_status,
-)
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin import descriptions
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
@@ -45,7 +35,25 @@ from rayqueue.console.sample import (
     add_rates,
 )
 from rayqueue.console.timeline import Timeline
-from rayqueue.coordination.metadata import (
+from rayqueue.errors import RayQueueError
+from rayqueue.health.status import (
+    ClusterStatus,
+    ProcessStatus,
+    TopicStatus,
+    drain_problems,
+    partition_problems,
+    process_problems,
+    topic_status,
+)
+from rayqueue.net.addresses import format_address, format_addresses
+from rayqueue.net.connection import ClientConnection
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.protocol.controller import MetadataRequest, TopicInfo
+from rayqueue.protocol.groups import DescribeGroupResponse
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.metrics import METRICS, ControllerMetrics, ProcessMetrics, Traffic
+from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.server.coordination.metadata import (
     BrokerRecord,
     ClusterState,
     CoordinatorRecord,
@@ -55,15 +63,7 @@ from rayqueue.coordination.metadata import (
     ReplicaActorRecord,
     describe_cluster,
 )
-from rayqueue.errors import RayQueueError
-from rayqueue.net.addresses import format_address, format_addresses
-from rayqueue.net.connection import ClientConnection
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
-from rayqueue.protocol.controller import MetadataRequest, TopicInfo
-from rayqueue.protocol.groups import DescribeGroupResponse
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.metrics import METRICS, ControllerMetrics, ProcessMetrics, Traffic
-from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.server.options import broker_name, coordinator_name, group_coordinator_name, replica_name
 
 log = logging.getLogger(__name__)
 
@@ -391,7 +391,7 @@ def _process_status(
         log_file=metrics.log_file if metrics else "",
         started_ms=metrics.started_ms if metrics else 0,
         coordinator_id=process.member_id if is_coordinator else -1,
-        standing=metrics.quorum_role if metrics else "",
+        quorum_role=metrics.quorum_role if metrics else "",
         drain=drains.get(process.member_id, "") if process.role == "broker" else "",
         kafka_node_id=apis.node_id(process.member_id, process.slot) if process.role == "replica" else apis.NO_NODE,
     )

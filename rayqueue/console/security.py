@@ -26,9 +26,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 import rayqueue
-from rayqueue.actors.options import BrokerOptions
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body
+from rayqueue.server.options import BrokerOptions
 
 H = TypeVar("H", bound=Handler)
 

@@ -10,9 +10,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from rayqueue.client.descriptions import INTERNAL_PREFIX, GroupDescription, GroupMember
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, GroupDescription, GroupMember
 from rayqueue.console.sample import Sample
-from rayqueue.coordination.metadata import (
+from rayqueue.protocol.controller import DrainReason
+from rayqueue.server.coordination.metadata import (
     NO_LEADER,
     ClusterState,
     PartitionRecord,
@@ -20,7 +21,6 @@ from rayqueue.coordination.metadata import (
     RemoveTopicRecord,
     TopicRecord,
 )
-from rayqueue.protocol.controller import DrainReason
 
 MAX_EVENTS = 500
 MAX_NAMES = 3  # A message lists this many partitions, topics or members, and counts the others.
@@ -167,7 +167,7 @@ class Timeline:
 
     def on_sample(self, sample: Sample) -> None:
         """Compares the active coordinator and the groups with those of the previous sample."""
-        active = [process.coordinator_id for process in sample.status.processes if process.standing == "active"]
+        active = [process.coordinator_id for process in sample.status.processes if process.quorum_role == "active"]
         coordinator = (active[0], sample.status.coordinator_epoch) if active else (-1, -1)
         if self._coordinator not in (None, coordinator):
             if active:

@@ -14,16 +14,22 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from aiohttp import web
 
-from rayqueue.client.descriptions import GroupOffset, OffsetReset, describe_config, describe_partition, user_schema
-from rayqueue.client.schema_text import parse_schema
-from rayqueue.cluster_status import PartitionStatus
+from rayqueue.client.admin.descriptions import (
+    GroupOffset,
+    OffsetReset,
+    describe_config,
+    describe_partition,
+    user_schema,
+)
+from rayqueue.client.values.schema_text import parse_schema
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
 from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.security import not_a_write
 from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
-from rayqueue.protocol.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType
+from rayqueue.health.status import PartitionStatus
 from rayqueue.types import TopicPartition
 
 T = TypeVar("T")
@@ -122,7 +128,7 @@ async def describe_overview(request: web.Request) -> web.Response:
                     "node_id": node_id,
                     "brokers": nodes[node_id],
                     "coordinators": [
-                        {"id": one.coordinator_id, "role": one.standing, "state": one.state}
+                        {"id": one.coordinator_id, "role": one.quorum_role, "state": one.state}
                         for one in coordinators
                         if one.node_id == node_id
                     ],

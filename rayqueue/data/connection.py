@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, TypeVar
 
-from rayqueue.client.drivers import BlockingDriver
-from rayqueue.client.metadata import PartitionQuery
-from rayqueue.client.scheduler import Operation
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.api import Api

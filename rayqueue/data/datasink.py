@@ -15,18 +15,18 @@ from ray.data.block import Block, BlockAccessor
 
 from rayqueue.actors.deployment.jobs import uses_ray_client
 from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
-from rayqueue.client.accumulator import ProducerTopic
-from rayqueue.client.coercion import CONVERSION_ERRORS, exact_array
-from rayqueue.client.decoding import to_declared
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.client.values.coercion import CONVERSION_ERRORS, exact_array
+from rayqueue.client.values.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
+from rayqueue.format.column_types import PICKLED_OBJECT
+from rayqueue.format.schemas import declared_type, deserialize_schema
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.column_types import PICKLED_OBJECT
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.schemas import declared_type, deserialize_schema
 
 if TYPE_CHECKING:
     from ray.data._internal.execution.interfaces import TaskContext

@@ -35,10 +35,10 @@ from ray.data.datasource import Datasource, ReadTask
 from rayqueue.actors.deployment.jobs import uses_ray_client
 from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
 from rayqueue.client.arguments import column_names
-from rayqueue.client.decoding import column_to_storage, to_declared
-from rayqueue.client.metadata import PartitionQuery
-from rayqueue.client.partitioner import Int64Array
-from rayqueue.client.tables import MetadataColumns, TopicLayout
+from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.producer.partitioner import Int64Array
+from rayqueue.client.values.decoding import column_to_storage, to_declared
+from rayqueue.client.values.tables import MetadataColumns, TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
@@ -52,7 +52,7 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RangeChanged
-from rayqueue.protocol.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 

@@ -38,9 +38,10 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 from pyarrow.dataset import HivePartitioning, get_partition_keys
 
-from rayqueue.client.accumulator import ProducerTopic
+from rayqueue._internal.files import OsFiles
 from rayqueue.client.arguments import positive_int
-from rayqueue.client.tables import TopicLayout
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader
@@ -48,7 +49,6 @@ from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, fetch_waterm
 from rayqueue.data.writer import RowsWritten, RowWriter, WriteTarget, named_producer_id
 from rayqueue.errors import ArchiveMismatch, ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.storage.files import OsFiles
 
 log = logging.getLogger("rayqueue.data")
 

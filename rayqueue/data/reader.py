@@ -12,7 +12,7 @@ from rayqueue.client.arguments import column_names
 from rayqueue.consumer import Consumer
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
 from rayqueue.errors import OffsetOutOfRange, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.data")

@@ -19,8 +19,8 @@ from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.subscription_state import TopicPartitionState
-from rayqueue.client.tables import TopicLayout
+from rayqueue.client.consumer.subscription_state import TopicPartitionState
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import Consumer

@@ -12,7 +12,7 @@ from numbers import Integral
 from typing import Any, Literal, NamedTuple
 
 from rayqueue.client.arguments import as_int64, timestamp_ms
-from rayqueue.client.metadata import ClusterMetadata, PartitionQuery
+from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition

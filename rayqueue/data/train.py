@@ -35,14 +35,14 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.decoding import column_to_storage, stack_tensors, to_objects
-from rayqueue.client.tables import CONVERSION_ERRORS, MetadataColumns, TopicLayout, to_dataframe
+from rayqueue.client.values.decoding import column_to_storage, stack_tensors, to_objects
+from rayqueue.client.values.tables import CONVERSION_ERRORS, MetadataColumns, TopicLayout, to_dataframe
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, SerializationError
-from rayqueue.protocol.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType
 
 log = logging.getLogger("rayqueue.data")
 

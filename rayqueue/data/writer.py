@@ -28,12 +28,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.accumulator import ProducerTopic
-from rayqueue.client.drivers import BlockingDriver
-from rayqueue.client.futures import BatchFuture
-from rayqueue.client.idempotence import FixedIdentity
-from rayqueue.client.metadata import PartitionQuery
-from rayqueue.client.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
+from rayqueue._internal.murmur2 import partition_of
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.client.producer.futures import BatchFuture
+from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.topic_range import Interval, TopicRange
@@ -45,10 +46,9 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.batch_header import SEQUENCE_MODULUS
 from rayqueue.producer import Producer
-from rayqueue.protocol.batch_header import SEQUENCE_MODULUS
 from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.murmur2 import partition_of
 from rayqueue.protocol.replica import (
     DESCRIBE_PRODUCERS,
     FIND_WRITTEN,

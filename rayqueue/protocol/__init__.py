@@ -1,1 +1,1 @@
-"""What goes over the network: messages, their codec, the schemas of topics, and the header of a batch in the log."""
+"""What is sent: the native RPCs, and the messages of Kafka's protocol."""

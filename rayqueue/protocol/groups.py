@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
+from rayqueue._internal.murmur2 import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.murmur2 import partition_of
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from rayqueue.storage.files import AppendFile, OsFiles, Piece
+from rayqueue._internal.files import AppendFile, OsFiles, Piece
 
 
 class FaultyDisk(OsFiles):

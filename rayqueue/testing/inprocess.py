@@ -18,22 +18,22 @@ from typing import Any
 
 import msgspec
 
+from rayqueue._internal.files import OsFiles
 from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity
-from rayqueue.actors.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.actors.group_coordinator import GroupCoordinator
-from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, console_url
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RequestTimeout
+from rayqueue.format.ipc import PREFIX
 from rayqueue.net.addresses import format_addresses
-from rayqueue.protocol.ipc import PREFIX
-from rayqueue.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
-from rayqueue.storage import inspection
-from rayqueue.storage.files import OsFiles
-from rayqueue.storage.log import Log, marker_path
+from rayqueue.server.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
+from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url
+from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
+from rayqueue.server.storage import inspection
+from rayqueue.server.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
 from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node
 from rayqueue.testing.waiting import POLL_INTERVAL_S
@@ -434,7 +434,7 @@ class InProcessCluster:
                 self._groups[broker_id] = GroupCoordinator(options, connector_factory=self._broker_connector(broker_id))
 
     def _launch_console(self, options: BrokerOptions) -> None:
-        from rayqueue.console.actor import Console  # Most tests do not need aiohttp.
+        from rayqueue.actors.console import Console  # Most tests do not need aiohttp.
 
         broker_id = options.broker_id
         with self._starting:

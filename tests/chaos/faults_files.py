@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from rayqueue.protocol.batches import ENTRY
-from rayqueue.storage.files import OsFiles
+from rayqueue._internal.files import OsFiles
+from rayqueue.format.batches import ENTRY
 from tests.chaos.faults_processes import Outcome
 from tests.chaos.world import NotPossible, World
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayqueue.cluster_status import ProcessStatus
+from rayqueue.health.status import ProcessStatus
 from tests.chaos.faults_processes import Outcome, moved
 from tests.chaos.links import Cut, Links
 from tests.chaos.waiting import pause

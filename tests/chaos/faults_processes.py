@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rayqueue.cluster_status import ProcessStatus
 from rayqueue.errors import RayQueueError
+from rayqueue.health.status import ProcessStatus
 from tests.chaos.member import SESSION_MS
 from tests.chaos.processes import running
 from tests.chaos.waiting import NotYet, pause, until

@@ -20,8 +20,8 @@ import ray
 from ray.cluster_utils import Cluster as RayCluster
 
 import rayqueue
-from rayqueue.cluster_status import ClusterStatus, ProcessStatus
 from rayqueue.errors import RayQueueError
+from rayqueue.health.status import ClusterStatus, ProcessStatus
 from tests.chaos.processes import descendants, running, send
 from tests.chaos.waiting import until
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import rayqueue
-from rayqueue.client.descriptions import TopicDescription
-from rayqueue.cluster_status import ProcessStatus
+from rayqueue.client.admin.descriptions import TopicDescription
+from rayqueue.health.status import ProcessStatus
 from tests.chaos.clients import Workload
 from tests.chaos.links import Links
 from tests.chaos.processes import PROC, running, send

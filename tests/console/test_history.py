@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from rayqueue.client.descriptions import GroupDescription, GroupOffset
+from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.console.history import DURATION_MS, Series
 from rayqueue.console.sampler import ProgressMeter
 from rayqueue.console.timeline import MAX_EVENTS, Timeline
-from rayqueue.coordination.metadata import ClusterState, PartitionRecord, Record, TopicRecord
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, TopicRecord
 
 
 def test_series_keeps_one_point_per_step_for_an_hour() -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.actors.kafka import topic_matcher
-from rayqueue.actors.kafka.topic_matcher import match_topics
 from rayqueue.errors import (
     GroupNotFound,
     InvalidGroup,
@@ -15,11 +13,13 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownTopicOrPartition,
 )
-from rayqueue.groups import consumer_protocol
 from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, InvalidRegularExpression
+from rayqueue.server.groups import consumer_protocol
+from rayqueue.server.kafka import topic_matcher
+from rayqueue.server.kafka.topic_matcher import match_topics
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
 

@@ -15,10 +15,10 @@ import pytest
 from kio.index import load_request_schema
 
 from rayqueue import errors
-from rayqueue.actors.kafka import produce
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, UnknownTopicId
 from rayqueue.protocol.kafka.json_records import MAX_VALUE_BYTES
+from rayqueue.server.kafka import produce
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import (

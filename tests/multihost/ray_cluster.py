@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import rayqueue
-from rayqueue.cluster_status import ClusterStatus, ProcessStatus
+from rayqueue.health.status import ClusterStatus, ProcessStatus
 from tests.multihost.hosts import DISK, TIMEOUT_S, Host, Network
 
 DATA_DIR = DISK / "data"

@@ -13,10 +13,6 @@ from random import Random
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import node as coordinator
-from rayqueue.coordination.controller import Applied, Call, FormatCluster, Publish, SessionOpened, Tick
-from rayqueue.coordination.node import CoordinatorNode, Respond
-from rayqueue.coordination.topics import ControllerContext, TopicCreator
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -31,8 +27,12 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
-from rayqueue.raft.messages import Membership, PeerLost, Voter, first_entries
-from rayqueue.raft.raft import RaftConfig, RaftNode
+from rayqueue.server.coordination import node as coordinator
+from rayqueue.server.coordination.controller import Applied, Call, FormatCluster, Publish, SessionOpened, Tick
+from rayqueue.server.coordination.node import CoordinatorNode, Respond
+from rayqueue.server.coordination.topics import ControllerContext, TopicCreator
+from rayqueue.server.raft.messages import Membership, PeerLost, Voter, first_entries
+from rayqueue.server.raft.raft import RaftConfig, RaftNode
 from tests.simulation.framework import Mutants, Nemesis, Network, Process, Result, Scheduler, Trace, between, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node

@@ -14,17 +14,19 @@ from typing import Any
 import google_crc32c
 import pyarrow as pa
 
-from rayqueue.client.futures import BatchFuture, FutureContext, RecordFuture
-from rayqueue.client.idempotence import FixedIdentity
-from rayqueue.client.metadata import ClusterMetadata
-from rayqueue.client.network import Connection, NetworkClient
-from rayqueue.client.producer_core import ProducerCore, WouldBlock
-from rayqueue.client.scheduler import Operation, Scheduler
+from rayqueue.client.network.client import Connection, NetworkClient
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Operation, Scheduler
+from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
+from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
+from rayqueue.format.batch_header import BatchHeader
+from rayqueue.format.ipc import split_message, wire_crc
+from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.net import framing
 from rayqueue.producer import BaseProducer
 from rayqueue.protocol.api import HANDSHAKE, HandshakeResponse, Identity, encode
-from rayqueue.protocol.batch_header import BatchHeader
 from rayqueue.protocol.controller import (
     INIT_PRODUCER_ID,
     METADATA,
@@ -33,10 +35,8 @@ from rayqueue.protocol.controller import (
     PartitionInfo,
     TopicInfo,
 )
-from rayqueue.protocol.ipc import split_message, wire_crc
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
-from rayqueue.replication.producer_state import ProducerStateManager
+from rayqueue.server.replication.producer_state import ProducerStateManager
 
 TOPIC = "t"
 BROKER = "broker"

@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.groups.coordinator import Event
+from rayqueue.server.groups.coordinator import Event
 from tests.simulation.framework import planted, slow_but, soak_but
 from tests.simulation.groups.mutants import KAFKA_MUTANTS, MUTANTS, RARE
 from tests.simulation.groups.simulation import MIN_COMMITS, MIN_FAULTS, Simulation

@@ -13,7 +13,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.idempotence import MAX_EPOCH, FixedIdentity
+from rayqueue._internal.murmur2 import partition_of
+from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
 from rayqueue.errors import (
     BufferFull,
     ClientClosed,
@@ -25,8 +26,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.ipc import split_message
-from rayqueue.protocol.murmur2 import partition_of
+from rayqueue.format.ipc import split_message
 from tests.simulation.producer import LEADERS, Cluster, SimulatedProducer
 
 

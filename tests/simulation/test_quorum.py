@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.raft.messages import AnyMessage, Effect
+from rayqueue.server.raft.messages import AnyMessage, Effect
 from tests.simulation.framework import planted, soak_but
 from tests.simulation.quorum.mutants import MUTANTS, RARE
 from tests.simulation.quorum.simulation import FAULTS, OPERATIONS, Simulation

@@ -18,8 +18,8 @@ from rayqueue.errors import (
     StorageError,
     UnknownLeaderEpoch,
 )
+from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.protocol import replica as rpc
-from rayqueue.protocol.batch_header import NO_PRODUCER
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
     DeleteTopicsRequest,
@@ -27,7 +27,7 @@ from rayqueue.protocol.controller import (
     Reassignment,
     ReassignPartitionsRequest,
 )
-from rayqueue.storage.log import QUARANTINE_SUFFIX, marker_path, quarantine
+from rayqueue.server.storage.log import QUARANTINE_SUFFIX, marker_path, quarantine
 from tests.simulation.framework import between
 from tests.simulation.partitions.broker import DIRECTORY, MEMBER_TOKEN, TOPIC, Broker, log_directory
 from tests.simulation.partitions.checker import KeyValue

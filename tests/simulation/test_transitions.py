@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client import membership
+from rayqueue.client.consumer import membership
 from rayqueue.errors import FencedInstance, UnknownMember
 from rayqueue.protocol.groups import LEAVE_EPOCH
-from rayqueue.raft import raft
+from rayqueue.server.raft import raft
 from tests.simulation.quorum.simulation import Simulation as Quorum
 from tests.unit.client.scripted_group import ScriptedClient
 

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from rayqueue import admin
-from rayqueue.client.descriptions import GroupSummary
-from rayqueue.cluster_status import (
+from rayqueue.client.admin.descriptions import GroupSummary
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.errors import RequestTimeout
+from rayqueue.health.status import (
     ClusterStatus,
     GroupStatus,
     PartitionStatus,
@@ -19,8 +21,6 @@ from rayqueue.cluster_status import (
     partition_problems,
     process_problems,
 )
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.errors import RequestTimeout
 
 
 def status(*partitions: PartitionStatus) -> ClusterStatus:

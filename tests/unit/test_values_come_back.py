@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from rayqueue.cli.formatting import format_json, table_records
 from rayqueue.cli.json_input import parse_rows
-from rayqueue.client.coercion import RowValidator, TableConverter
+from rayqueue.client.values.coercion import RowValidator, TableConverter
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.schemas import leaf_types, typed_log_schema
+from rayqueue.format.schemas import leaf_types, typed_log_schema
 
 
 def integers(low: int, high: int) -> st.SearchStrategy[int]:

@@ -14,7 +14,8 @@ import pyarrow as pa
 from rayqueue import errors
 from rayqueue.config.clients import AdminConfig
 from rayqueue.data.connection import MetadataClient
-from rayqueue.protocol.batches import decode, unpack_entries
+from rayqueue.format.batches import decode, unpack_entries
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.replica import (
     FETCH,
@@ -26,7 +27,6 @@ from rayqueue.protocol.replica import (
     ProduceRequest,
     ProduceResult,
 )
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.testing import InProcessCluster
 from tests.raw_connection import RawConnection
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from rayqueue import Consumer, errors
+from rayqueue.format.batch_header import COMPRESSION_CODES
+from rayqueue.format.mapped import MappedLog
 from rayqueue.net.addresses import is_local_directory
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, LOCATE_DATA, PING, FetchPartition, FetchRequest
-from rayqueue.replication.fetch_session import ConsumerSubscription
-from rayqueue.storage.mapped import MappedLog
+from rayqueue.server.replication.fetch_session import ConsumerSubscription
 from tests.wire.client import (
     TIMEOUT_S,
     Batch,

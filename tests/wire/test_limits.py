@@ -11,14 +11,14 @@ import pytest
 from msgspec import inspect
 
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
+from rayqueue.format.batch_header import COMPRESSION_CODES
 from rayqueue.protocol import controller, groups, replica
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
-from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
-from rayqueue.replication.context import READ_THREADS, VALIDATION_THREADS
-from rayqueue.replication.fetch_session import SUBSCRIPTIONS_PER_STEP
-from rayqueue.replication.log_validator import LogValidator
+from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
+from rayqueue.server.replication.fetch_session import SUBSCRIPTIONS_PER_STEP
+from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import unique_name
 from tests.raw_connection import call
@@ -196,7 +196,7 @@ def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster
 
 
 def test_producer_splits_highly_compressed_batches_over_requests(cluster, wire: WireClient, monkeypatch):
-    for module in ("rayqueue.client.sender", "rayqueue.replication.replica_manager"):
+    for module in ("rayqueue.client.producer.sender", "rayqueue.server.replication.replica_manager"):
         monkeypatch.setattr(f"{module}.MAX_DECOMPRESSED_REQUEST_BYTES", 10_000)
     topic, value = wire.create(unique_name("t"), partitions=100), bytes(1000)
     settings = {"compression_type": "zstd", "linger_ms": 5000, "batch_size": 4 << 20}

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import AdminClient, Consumer, errors
-from rayqueue.protocol import ipc
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.api import encode
-from rayqueue.protocol.batch_header import COMPRESSION_CODES
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import (
     GROUP_PRODUCER_BASE,

@@ -12,12 +12,12 @@ import pytest
 from rayqueue import errors
 from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.topic import TopicConfig
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batches import gap_batch
+from rayqueue.format import ipc
+from rayqueue.format.batches import gap_batch
+from rayqueue.format.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
+from rayqueue.format.segment import _MAX_METADATA_BYTES
 from rayqueue.protocol.controller import CREATE_TOPICS, MAX_SCHEMA_BYTES, CreateTopicsRequest, TopicInfo, TopicSpec
-from rayqueue.protocol.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
-from rayqueue.replication.log_validator import LogValidator
-from rayqueue.storage.segment import _MAX_METADATA_BYTES
+from rayqueue.server.replication.log_validator import LogValidator
 from tests.acceptance.pickles import PickledParameters, malicious_pickle
 from tests.acceptance.support import unique_name
 from tests.wire.client import TIME, Batch, WireClient, error_of, produce

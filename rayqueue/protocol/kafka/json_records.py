@@ -14,9 +14,9 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import InvalidRecord, RecordTooLarge
-from rayqueue.protocol.column_types import fixed_width_values, validity
-from rayqueue.protocol.json_columns import InvalidJson, JsonRows, encode_json
-from rayqueue.protocol.schemas import binary_array, data_fields, declared_type
+from rayqueue.format.column_types import fixed_width_values, validity
+from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.format.schemas import binary_array, data_fields, declared_type
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20

@@ -28,8 +28,8 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import (
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     CONTROL_BATCH,
     LOG_APPEND_TIME,
@@ -37,9 +37,9 @@ from rayqueue.protocol.batch_header import (
     NO_TIMESTAMP,
     SPARSE_BATCH,
 )
-from rayqueue.protocol.batches import Entries, Offsets, decode, int64_values, offsets_of
-from rayqueue.protocol.column_types import validity, value_offsets
-from rayqueue.protocol.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls, timestamp_array
+from rayqueue.format.batches import Entries, Offsets, decode, int64_values, offsets_of
+from rayqueue.format.column_types import validity, value_offsets
+from rayqueue.format.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls, timestamp_array
 
 MAGIC = 2
 TRANSACTIONAL = 1 << 4

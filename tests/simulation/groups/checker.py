@@ -18,11 +18,11 @@ from collections.abc import Collection
 from typing import Any, Protocol
 
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, StaleMemberEpoch
-from rayqueue.groups import consumer_protocol
-from rayqueue.groups.coordinator import GroupCoordinatorShard
-from rayqueue.groups.group import ConsumerGroup, ShardState
-from rayqueue.groups.records import EncodedRecord, OffsetKey, decode_record
 from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
+from rayqueue.server.groups import consumer_protocol
+from rayqueue.server.groups.coordinator import GroupCoordinatorShard
+from rayqueue.server.groups.group import ConsumerGroup, ShardState
+from rayqueue.server.groups.records import EncodedRecord, OffsetKey, decode_record
 from tests.simulation.framework import Process, Scheduler
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rayqueue.client.commits import CommitManager
-from rayqueue.client.membership import GroupMembership
-from rayqueue.client.metadata import ClusterMetadata
-from rayqueue.client.network import Channel, NetworkClient
-from rayqueue.client.scheduler import Cancelled, Future, Scheduler
+from rayqueue.client.consumer.commits import CommitManager
+from rayqueue.client.consumer.membership import GroupMembership
+from rayqueue.client.network.client import Channel, NetworkClient
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Cancelled, Future, Scheduler
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout
 from rayqueue.protocol.controller import Endpoint

@@ -10,11 +10,11 @@ from random import Random
 from typing import Any, NamedTuple
 
 from rayqueue.errors import GroupCoordinatorNotAvailable
-from rayqueue.groups import coordinator as groups
-from rayqueue.groups.assignors import TopicMetadata
-from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.groups.records import EncodedRecord, OwnerKey, ShardOwner, encode_record
 from rayqueue.protocol.groups import GroupCoordinatorAddress
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.server.groups.records import EncodedRecord, OwnerKey, ShardOwner, encode_record
 from tests.simulation.framework import Clock, Network, Process, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
 

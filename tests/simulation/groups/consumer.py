@@ -8,7 +8,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from rayqueue.client.scheduler import Future
+from rayqueue.client.network.scheduler import Future
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import (
     CommittedOffset,

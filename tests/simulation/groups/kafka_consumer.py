@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from rayqueue.client.scheduler import Cancelled, Future, Scheduler
+from rayqueue.client.network.scheduler import Cancelled, Future, Scheduler
 from rayqueue.errors import (
     FencedInstance,
     IllegalGeneration,
@@ -19,9 +19,6 @@ from rayqueue.errors import (
     StaleMemberEpoch,
     UnknownMember,
 )
-from rayqueue.groups import consumer_protocol
-from rayqueue.groups.group import ConsumerGroup
-from rayqueue.groups.records import by_topic
 from rayqueue.protocol import kafka_groups as rpc
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
@@ -31,6 +28,9 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     OffsetFetchRequest,
 )
+from rayqueue.server.groups import consumer_protocol
+from rayqueue.server.groups.group import ConsumerGroup
+from rayqueue.server.groups.records import by_topic
 from tests.simulation.framework import Clock, Process
 from tests.simulation.groups.checker import classic_partitions
 from tests.simulation.groups.cluster import Cluster

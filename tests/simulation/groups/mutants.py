@@ -6,13 +6,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.client.membership import GroupMembership
-from rayqueue.groups import offsets
-from rayqueue.groups.classic_group import ClassicGroup
-from rayqueue.groups.coordinator import GroupCoordinatorShard, MemberStreams
-from rayqueue.groups.group import ConsumerGroup, MemberAssignment
-from rayqueue.groups.records import Record
+from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.protocol.groups import GroupHeartbeatRequest
+from rayqueue.server.groups import offsets
+from rayqueue.server.groups.classic_group import ClassicGroup
+from rayqueue.server.groups.coordinator import GroupCoordinatorShard, MemberStreams
+from rayqueue.server.groups.group import ConsumerGroup, MemberAssignment
+from rayqueue.server.groups.records import Record
 from tests.simulation.framework import Mutants
 
 _next_assignment = ConsumerGroup._next_assignment

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from rayqueue.groups.group import ConsumerGroup
+from rayqueue.server.groups.group import ConsumerGroup
 from tests.simulation.framework import Injected, Nemesis, Process, Result, problem_of
 from tests.simulation.groups.checker import classic_partitions, generation_of
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator

@@ -12,16 +12,16 @@ from typing import Any
 import msgspec
 
 from rayqueue.actors.partition_replica import ShutdownState
-from rayqueue.coordination.metadata import ClusterState
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
 from rayqueue.net.server import Server
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.controller import RegisterBroker, RegisterReplicaActor
 from rayqueue.protocol.replica import DataDirectory
-from rayqueue.replication.apis import ReplicaApis
-from rayqueue.replication.context import ReplicaContext
-from rayqueue.replication.replica_manager import ReplicaManager, partition_directory
-from rayqueue.storage.log import QUARANTINE_SUFFIX, Log
+from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.replication.apis import ReplicaApis
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory
+from rayqueue.server.storage.log import QUARANTINE_SUFFIX, Log
 from tests.simulation.framework import Clock, Trace
 from tests.simulation.partitions.checker import Checker
 from tests.simulation.partitions.coordinator import (

@@ -23,13 +23,13 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
-from rayqueue.protocol.batch_header import NO_PRODUCER, SPARSE_BATCH, unpack_headers
-from rayqueue.protocol.batches import decode, unpack_entries
-from rayqueue.protocol.ipc import LogBatch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
-from rayqueue.replication.partition import Partition
-from rayqueue.storage.log import Log
+from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, unpack_headers
+from rayqueue.format.batches import decode, unpack_entries
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.server.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.storage.log import Log
 from tests.simulation.framework import Trace
 from tests.simulation.partitions.coordinator import Coordinator
 

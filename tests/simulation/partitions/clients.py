@@ -17,12 +17,12 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, unpack_headers
+from rayqueue.format.batches import encode_batch
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
-from rayqueue.protocol import ipc
 from rayqueue.protocol import replica as rpc
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, NO_PRODUCER, unpack_headers
-from rayqueue.protocol.batches import encode_batch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from tests.simulation.partitions.broker import WALL_CLOCK_START_MS
 from tests.simulation.partitions.checker import Checker, KeyValue, decode_records
 from tests.simulation.partitions.coordinator import TOPIC_ID, Coordinator

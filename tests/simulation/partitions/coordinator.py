@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination import controller
-from rayqueue.coordination.controller import Controller
-from rayqueue.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, Record
-from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import RayQueueError
+from rayqueue.server.coordination import controller
+from rayqueue.server.coordination.controller import Controller
+from rayqueue.server.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, Record
+from rayqueue.server.coordination.topics import ControllerContext
 from tests.simulation.framework import Clock, Process, Trace
 from tests.simulation.partitions.transport import TcpNetwork
 

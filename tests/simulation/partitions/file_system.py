@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
-from rayqueue.storage.files import AppendFile, Piece
+from rayqueue._internal.files import AppendFile, Piece
 from tests.simulation.partitions.event_loop import Killed
 
 
@@ -84,7 +84,7 @@ def _error(code: int, path: str) -> OSError:
 
 
 class SimulatedFiles:
-    """Implements `rayqueue.storage.files.FileSystem` for one machine.
+    """Implements `rayqueue._internal.files.FileSystem` for one machine.
 
     Attributes:
         full: Whether writes fail with ENOSPC.

@@ -12,15 +12,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayqueue.actors.partition_replica import ShutdownState
-from rayqueue.coordination import partitions
-from rayqueue.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
-from rayqueue.protocol.ipc import LogBatch
+from rayqueue.format.ipc import LogBatch
 from rayqueue.protocol.replica import Divergence, ReplicatePart
-from rayqueue.replication.isr import FollowerState, IsrTracker
-from rayqueue.replication.partition import Partition
-from rayqueue.replication.replica_fetcher import ReplicaFetcher
-from rayqueue.replication.replica_manager import ReplicaManager
-from rayqueue.storage.log import Log
+from rayqueue.server.coordination import partitions
+from rayqueue.server.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
+from rayqueue.server.replication.isr import FollowerState, IsrTracker
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.replica_fetcher import ReplicaFetcher
+from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.storage.log import Log
 from tests.simulation.framework import Mutants
 from tests.simulation.partitions.broker import ReplicaProcess
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from rayqueue.protocol.batch_header import NO_PRODUCER
+from rayqueue.format.batch_header import NO_PRODUCER
 from tests.simulation.framework import Nemesis, Result, problem_of
 from tests.simulation.partitions.faults import KINDS, Faults
 from tests.simulation.partitions.world import World

@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.coordination.controller import FormatCluster
 from rayqueue.protocol.controller import CreateTopicsRequest, TopicSpec
-from rayqueue.replication import replica_manager
-from rayqueue.storage.log import QUARANTINE_SUFFIX
+from rayqueue.server.coordination.controller import FormatCluster
+from rayqueue.server.replication import replica_manager
+from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.simulation.framework import Scheduler, Trace
 from tests.simulation.partitions.broker import TOPIC, Broker, broker_registration, log_directory
 from tests.simulation.partitions.checker import Checker, ObservedPartition

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rayqueue.raft import messages as raft
+from rayqueue.server.raft import messages as raft
 
 
 def voter(who: raft.Voter | None) -> str:

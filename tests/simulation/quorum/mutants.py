@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rayqueue.raft.log import RaftLog
-from rayqueue.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, Voter, VoteRequest
-from rayqueue.raft.raft import Candidate, Follower, Leader, RaftNode, WriteTracker
+from rayqueue.server.raft.log import RaftLog
+from rayqueue.server.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, Voter, VoteRequest
+from rayqueue.server.raft.raft import Candidate, Follower, Leader, RaftNode, WriteTracker
 from tests.simulation.framework import Mutants
 
 _on_vote_request = RaftNode._on_vote_request

@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 from zlib import crc32
 
-from rayqueue.raft import messages
-from rayqueue.raft.messages import (
+from rayqueue.server.raft import messages
+from rayqueue.server.raft.messages import (
     MEMBERSHIP,
     AnyMessage,
     Append,
@@ -28,7 +28,7 @@ from rayqueue.raft.messages import (
     VoteResponse,
     decode_membership,
 )
-from rayqueue.raft.raft import Leader, RaftConfig, RaftNode
+from rayqueue.server.raft.raft import Leader, RaftConfig, RaftNode
 from tests.simulation.framework import Clock, Disk, Network, Process, Scheduler, Trace
 from tests.simulation.quorum import formatting
 

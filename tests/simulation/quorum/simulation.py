@@ -12,11 +12,11 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from rayqueue.coordination.node import VoterCandidate, next_membership_change
-from rayqueue.coordination.planner import voters_wanted
-from rayqueue.raft import messages
-from rayqueue.raft.messages import Membership, Voter, first_entries
-from rayqueue.raft.raft import RaftConfig
+from rayqueue.server.coordination.node import VoterCandidate, next_membership_change
+from rayqueue.server.coordination.planner import voters_wanted
+from rayqueue.server.raft import messages
+from rayqueue.server.raft.messages import Membership, Voter, first_entries
+from rayqueue.server.raft.raft import RaftConfig
 from tests.simulation.framework import Nemesis, Network, Result, Scheduler, Trace, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node, Response

@@ -11,9 +11,9 @@ from typing import Any
 from rayqueue.actors.actor import Actor
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.options import BrokerOptions, CoordinatorOptions, ProcessReport
 from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.server.options import BrokerOptions, CoordinatorOptions, ProcessReport
 from rayqueue.testing import wait_until
 from tests import raw_connection
 

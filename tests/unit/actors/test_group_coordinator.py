@@ -17,16 +17,17 @@ import trustme
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.actors import group_coordinator, group_log
-from rayqueue.actors.group_log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
+from rayqueue.actors import group_coordinator
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.groups.coordinator import GroupCoordinatorConfig
-from rayqueue.groups.records import BARRIER, OffsetAndMetadata, OffsetKey, ShardOwner, encode_record
 from rayqueue.net.connection import Connector
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.server import group_log
+from rayqueue.server.group_log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
+from rayqueue.server.groups.coordinator import GroupCoordinatorConfig
+from rayqueue.server.groups.records import BARRIER, OffsetAndMetadata, OffsetKey, ShardOwner, encode_record
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.raw_connection import RawConnection
 from tests.unit.actors.servers import HOST, TIMEOUT_S, blocked_loop, call

@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 import rayqueue
 from rayqueue import errors
 from rayqueue.actors import coordinator as coordinator_module
-from rayqueue.actors import metadata_publisher
-from rayqueue.actors.coordinator_client import MetadataLoader
-from rayqueue.actors.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
-from rayqueue.coordination.metadata import ClusterRecord, encode_batch, encode_record
 from rayqueue.protocol import controller as rpc
-from rayqueue.raft import messages as raft
+from rayqueue.server import metadata_publisher
+from rayqueue.server.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
+from rayqueue.server.coordination.metadata import ClusterRecord, encode_batch, encode_record
+from rayqueue.server.coordinator_client import MetadataLoader
+from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
+from rayqueue.server.raft import messages as raft
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.unit.actors.servers import TIMEOUT_S, Servers, blocked_loop, call, wait_for_state
 

@@ -13,14 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayqueue import errors
+from rayqueue._internal.files import OsFiles
 from rayqueue.actors import actor as actor_module
 from rayqueue.actors.coordinator_directory import current_replicas
-from rayqueue.actors.options import BrokerOptions, MetadataReplica
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.raft.messages import Membership, Voter
-from rayqueue.storage.files import OsFiles
+from rayqueue.server.options import BrokerOptions, MetadataReplica
+from rayqueue.server.raft.messages import Membership, Voter
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.unit.actors.servers import HOST, TIMEOUT_S, Servers, call, wait_for_state
 

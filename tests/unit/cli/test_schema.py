@@ -6,7 +6,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rayqueue.client.schema_text import parse_schema, parse_type, read_schema_file
+from rayqueue.client.values.schema_text import parse_schema, parse_type, read_schema_file
 from rayqueue.errors import ConfigError
 
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rayqueue.client.metadata import ClusterMetadata
-from rayqueue.client.network import Connection, NetworkClient
-from rayqueue.client.scheduler import Operation, Scheduler
+from rayqueue.client.network.client import Connection, NetworkClient
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Operation, Scheduler
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.net import framing

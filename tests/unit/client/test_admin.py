@@ -7,14 +7,14 @@ import json
 import pytest
 
 from rayqueue.admin import AdminClient
-from rayqueue.client.descriptions import (
+from rayqueue.client.admin.descriptions import (
     GroupDescription,
     GroupMember,
     GroupOffset,
     OffsetReset,
     number_spans,
 )
-from rayqueue.client.network import NetworkClient
+from rayqueue.client.network.client import NetworkClient
 from rayqueue.errors import (
     BrokerNotAvailable,
     InvalidPartitions,

@@ -10,7 +10,6 @@ import pandas as pd
 import pytest
 
 from rayqueue.cli.offsets import parse_position
-from rayqueue.client import serialization
 from rayqueue.client.arguments import (
     column_names,
     positive_int,
@@ -22,6 +21,7 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
+from rayqueue.client.values import serialization
 from rayqueue.errors import ConfigError, InvalidTopic, OffsetOutOfRange
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 

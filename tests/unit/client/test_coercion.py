@@ -14,9 +14,9 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.coercion import RowValidator, TableConverter, exact_array
+from rayqueue.client.values.coercion import RowValidator, TableConverter, exact_array
 from rayqueue.errors import SchemaMismatch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, typed_log_schema
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, typed_log_schema
 
 # Python values
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayqueue import errors
-from rayqueue.client.commits import FetchedOffset
-from rayqueue.client.scheduler import Future
+from rayqueue.client.consumer.commits import FetchedOffset
+from rayqueue.client.network.scheduler import Future
 from rayqueue.protocol.groups import NO_OFFSET, CommittedOffset, OffsetCommitResponse, OffsetFetchResponse
 from tests.unit.client.scripted_group import TOPIC_ID, ScriptedClient, partitions
 

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client.completed_fetch import CompletedFetch, Deserializers
-from rayqueue.client.consumer_core import ConsumerCore
-from rayqueue.client.fetcher import FOLLOWER_RETRY_S
-from rayqueue.client.tables import TopicLayout
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, Deserializers
+from rayqueue.client.consumer.core import ConsumerCore
+from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
+from rayqueue.format.batch_header import pack_entry
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol import replica
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.batch_header import pack_entry
 from rayqueue.protocol.controller import Endpoint, MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchResponse, OffsetResult
 from rayqueue.types import TopicPartition
@@ -288,7 +288,9 @@ def test_local_follower_is_used_until_it_fails_and_is_tried_again_later(new_clus
 
 @pytest.mark.parametrize("path", ["/etc", "{root}/partitions/..", "{root}/partitions/../../other"])
 def test_server_cannot_name_a_directory_outside_its_own(new_cluster, tmp_path: Path, path: str, monkeypatch):
-    monkeypatch.setattr("rayqueue.client.fetcher.MappedLog", lambda *_: pytest.fail("The directory was opened."))
+    monkeypatch.setattr(
+        "rayqueue.client.consumer.fetcher.MappedLog", lambda *_: pytest.fail("The directory was opened.")
+    )
     cluster = new_cluster(end=3)
     cluster.directories[10] = local_directory(tmp_path)
     cluster.intercept = lambda _, wanted: FetchPart(wanted.subscription, 3, 0, 1, path=path.format(root=tmp_path))

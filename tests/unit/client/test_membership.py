@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from rayqueue import errors
-from rayqueue.client.membership import MemberState
+from rayqueue.client.consumer.membership import MemberState
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,

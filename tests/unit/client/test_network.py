@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.metadata import PartitionQuery
-from rayqueue.client.scheduler import Future
+from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.network.scheduler import Future
 from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import (
     AuthenticationError,

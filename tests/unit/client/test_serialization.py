@@ -8,8 +8,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.coercion import TableConverter
-from rayqueue.client.serialization import (
+from rayqueue.client.values.coercion import TableConverter
+from rayqueue.client.values.serialization import (
     RECORD_OVERHEAD,
     check_row_sizes,
     encode_batch,
@@ -19,7 +19,7 @@ from rayqueue.client.serialization import (
     to_bytes,
 )
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE
 
 
 @pytest.mark.parametrize(

@@ -7,24 +7,6 @@ from itertools import count
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.brokers import SessionTimeouts
-from rayqueue.coordination.controller import (
-    Append,
-    Applied,
-    Call,
-    Committed,
-    Controller,
-    Effect,
-    Event,
-    FormatCluster,
-    Publish,
-    Reply,
-    SessionClosed,
-    SessionOpened,
-    Tick,
-)
-from rayqueue.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, decode_record, encode_record
-from rayqueue.coordination.topics import ControllerContext
 from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.controller import (
     AlterPartition,
@@ -42,6 +24,30 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
+from rayqueue.server.coordination.brokers import SessionTimeouts
+from rayqueue.server.coordination.controller import (
+    Append,
+    Applied,
+    Call,
+    Committed,
+    Controller,
+    Effect,
+    Event,
+    FormatCluster,
+    Publish,
+    Reply,
+    SessionClosed,
+    SessionOpened,
+    Tick,
+)
+from rayqueue.server.coordination.metadata import (
+    ClusterState,
+    MetadataImage,
+    PartitionRecord,
+    decode_record,
+    encode_record,
+)
+from rayqueue.server.coordination.topics import ControllerContext
 
 OK = 0
 TIMEOUTS = SessionTimeouts()

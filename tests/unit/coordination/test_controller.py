@@ -7,19 +7,6 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.coordination.brokers import RetireCoordinators, SessionTimeouts
-from rayqueue.coordination.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
-from rayqueue.coordination.drains import DrainBroker
-from rayqueue.coordination.metadata import (
-    COORDINATOR,
-    GROUPS,
-    BrokerDrainRecord,
-    LoweredMinIsrRecord,
-    MetadataImage,
-    Record,
-    UnregisterCoordinatorRecord,
-    decode_record,
-)
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -50,7 +37,20 @@ from rayqueue.protocol.controller import (
     RegisterReplicaActor,
     TopicsResponse,
 )
-from rayqueue.raft.messages import Voter
+from rayqueue.server.coordination.brokers import RetireCoordinators, SessionTimeouts
+from rayqueue.server.coordination.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
+from rayqueue.server.coordination.drains import DrainBroker
+from rayqueue.server.coordination.metadata import (
+    COORDINATOR,
+    GROUPS,
+    BrokerDrainRecord,
+    LoweredMinIsrRecord,
+    MetadataImage,
+    Record,
+    UnregisterCoordinatorRecord,
+    decode_record,
+)
+from rayqueue.server.raft.messages import Voter
 from tests.unit.coordination.harness import TIMEOUTS, Cluster, Harness, create, dump, spec
 
 # --- Registration and responses ---

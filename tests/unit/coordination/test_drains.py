@@ -4,10 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.coordination.controller import DRAIN_STEP_MS, SessionOpened
-from rayqueue.coordination.drains import DrainBroker, RemoveBroker
-from rayqueue.coordination.metadata import NO_LEADER, BrokerDrainRecord, MetadataImage
-from rayqueue.coordination.recovery import QuorumRecovery, recover
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -25,8 +21,12 @@ from rayqueue.protocol.controller import (
     RegisterCoordinator,
     ResignReason,
 )
-from rayqueue.raft import messages as raft
-from rayqueue.raft.messages import Membership, Voter
+from rayqueue.server.coordination.controller import DRAIN_STEP_MS, SessionOpened
+from rayqueue.server.coordination.drains import DrainBroker, RemoveBroker
+from rayqueue.server.coordination.metadata import NO_LEADER, BrokerDrainRecord, MetadataImage
+from rayqueue.server.coordination.recovery import QuorumRecovery, recover
+from rayqueue.server.raft import messages as raft
+from rayqueue.server.raft.messages import Membership, Voter
 from tests.unit.coordination.harness import OK, TIMEOUTS, Cluster, create, spec
 
 

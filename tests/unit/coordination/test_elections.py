@@ -7,19 +7,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.client.descriptions import describe_cluster
-from rayqueue.coordination.controller import (
-    SHUTDOWN_EXPIRY_MS,
-    UNCLEAN_GRACE_MS,
-    Append,
-    Applied,
-    Event,
-    LogMessage,
-    SessionClosed,
-    SessionOpened,
-    Stalled,
-    Tick,
-)
+from rayqueue.client.admin.descriptions import describe_cluster
 from rayqueue.errors import (
     ClusterMismatch,
     FencedLeaderEpoch,
@@ -36,6 +24,18 @@ from rayqueue.protocol.controller import (
     ControlledShutdownRequest,
     ElectLeadersRequest,
     MetadataRequest,
+)
+from rayqueue.server.coordination.controller import (
+    SHUTDOWN_EXPIRY_MS,
+    UNCLEAN_GRACE_MS,
+    Append,
+    Applied,
+    Event,
+    LogMessage,
+    SessionClosed,
+    SessionOpened,
+    Stalled,
+    Tick,
 )
 from tests.unit.coordination.harness import OK, TIMEOUTS, Cluster, Harness, create, spec
 

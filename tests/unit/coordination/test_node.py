@@ -7,16 +7,22 @@ from random import Random
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.brokers import SessionTimeouts
-from rayqueue.coordination.controller import Call, FormatCluster, Tick
-from rayqueue.coordination.metadata import (
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    NotController,
+    UnsupportedVersion,
+)
+from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
+from rayqueue.server.coordination.brokers import SessionTimeouts
+from rayqueue.server.coordination.controller import Call, FormatCluster, Tick
+from rayqueue.server.coordination.metadata import (
     SNAPSHOT_VERSION,
     ClusterState,
     CoordinatorRecord,
     ProducerIdsRecord,
     encode_record,
 )
-from rayqueue.coordination.node import (
+from rayqueue.server.coordination.node import (
     VOTER_CHECK_INTERVAL_MS,
     Activated,
     CoordinatorNode,
@@ -29,17 +35,11 @@ from rayqueue.coordination.node import (
     VoterManager,
     next_membership_change,
 )
-from rayqueue.coordination.planner import UNRESPONSIVE_MS, voters_wanted
-from rayqueue.coordination.topics import ControllerContext
-from rayqueue.errors import (
-    BrokerNotAvailable,
-    NotController,
-    UnsupportedVersion,
-)
-from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
-from rayqueue.raft import messages as raft
-from rayqueue.raft.messages import Action, Membership, Voter
-from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode, apply_membership_change
+from rayqueue.server.coordination.planner import UNRESPONSIVE_MS, voters_wanted
+from rayqueue.server.coordination.topics import ControllerContext
+from rayqueue.server.raft import messages as raft
+from rayqueue.server.raft.messages import Action, Membership, Voter
+from rayqueue.server.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode, apply_membership_change
 from tests.unit.coordination.harness import FakeSchemas
 
 # --- Unsupported records ---

@@ -8,15 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.coordination.metadata import (
-    BrokerFencingRecord,
-    BrokerRecord,
-    ClusterState,
-    PartitionRecord,
-    TopicRecord,
-    decode_record,
-)
-from rayqueue.coordination.placement import Location, ReplicaPlacer, plan_rebalance
 from rayqueue.errors import (
     InvalidReplicationFactor,
 )
@@ -26,6 +17,15 @@ from rayqueue.protocol.controller import (
     CreatePartitionsRequest,
     DeleteTopicsRequest,
 )
+from rayqueue.server.coordination.metadata import (
+    BrokerFencingRecord,
+    BrokerRecord,
+    ClusterState,
+    PartitionRecord,
+    TopicRecord,
+    decode_record,
+)
+from rayqueue.server.coordination.placement import Location, ReplicaPlacer, plan_rebalance
 from tests.unit.coordination.harness import OK, Harness, create, dump, spec
 
 # --- Replicas ---

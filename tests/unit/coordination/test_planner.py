@@ -9,11 +9,13 @@ from itertools import count
 
 import pytest
 
-from rayqueue.coordination.brokers import RetireCoordinators
-from rayqueue.coordination.controller import SessionOpened
-from rayqueue.coordination.drains import RemoveBroker
-from rayqueue.coordination.node import VoterManager
-from rayqueue.coordination.planner import (
+from rayqueue.errors import ConfigError, InvalidReplicationFactor
+from rayqueue.protocol.controller import AlterPartition, AlterPartitionsRequest, RegisterBroker, RegisterCoordinator
+from rayqueue.server.coordination.brokers import RetireCoordinators
+from rayqueue.server.coordination.controller import SessionOpened
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.node import VoterManager
+from rayqueue.server.coordination.planner import (
     BROKER_START_MS,
     MARKET_TYPE_LABEL,
     ZONE_LABEL,
@@ -26,10 +28,8 @@ from rayqueue.coordination.planner import (
     eligible_nodes,
     least_loaded,
 )
-from rayqueue.errors import ConfigError, InvalidReplicationFactor
-from rayqueue.protocol.controller import AlterPartition, AlterPartitionsRequest, RegisterBroker, RegisterCoordinator
-from rayqueue.raft.messages import Membership, Voter
-from rayqueue.raft.raft import PeerStatus, QuorumStatus, RaftConfig, apply_membership_change
+from rayqueue.server.raft.messages import Membership, Voter
+from rayqueue.server.raft.raft import PeerStatus, QuorumStatus, RaftConfig, apply_membership_change
 from tests.unit.coordination.harness import OK, Harness, create, spec
 
 TIMEOUT_S = 30

@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from rayqueue.coordination.controller import Append, Call
 from rayqueue.errors import (
     ClusterMismatch,
     ConfigError,
@@ -26,6 +25,7 @@ from rayqueue.protocol.controller import (
     ReassignPartitionsRequest,
     ResignReason,
 )
+from rayqueue.server.coordination.controller import Append, Call
 from tests.unit.coordination.harness import OK, TIMEOUTS, Cluster, Harness
 
 BROKERS = 5

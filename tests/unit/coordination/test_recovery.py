@@ -6,8 +6,6 @@ import random
 
 import pytest
 
-from rayqueue.coordination.controller import UNCLEAN_GRACE_MS, SessionOpened
-from rayqueue.coordination.metadata import NO_LEADER
 from rayqueue.errors import (
     ClusterMismatch,
     FencedLeaderEpoch,
@@ -22,6 +20,8 @@ from rayqueue.protocol.controller import (
     ResignReason,
     ResignRequest,
 )
+from rayqueue.server.coordination.controller import UNCLEAN_GRACE_MS, SessionOpened
+from rayqueue.server.coordination.metadata import NO_LEADER
 from tests.unit.coordination.harness import OK, Cluster
 
 # --- Unclean restarts ---

@@ -7,9 +7,6 @@ import pytest
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.coordination.controller import Append, Call, SessionClosed, SessionOpened
-from rayqueue.coordination.metadata import GROUPS, GroupActorRecord, MetadataImage, PartitionRecord
-from rayqueue.coordination.topics import check_cluster_config
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -34,6 +31,9 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
+from rayqueue.server.coordination.controller import Append, Call, SessionClosed, SessionOpened
+from rayqueue.server.coordination.metadata import GROUPS, GroupActorRecord, MetadataImage, PartitionRecord
+from rayqueue.server.coordination.topics import check_cluster_config
 from tests.unit.coordination.harness import OK, Harness, create, dump, spec
 
 # --- Validation and settings ---
@@ -472,7 +472,7 @@ def test_snapshot_includes_group_coordinators(cluster: Harness) -> None:
 
 
 def test_oversized_metadata_change_is_rejected_and_changes_nothing(cluster: Harness, monkeypatch) -> None:
-    monkeypatch.setattr("rayqueue.coordination.controller.COMMAND_BYTES_MAX", 2000)
+    monkeypatch.setattr("rayqueue.server.coordination.controller.COMMAND_BYTES_MAX", 2000)
     with pytest.raises(RecordTooLarge):
         cluster.call(create(spec("t", 1000)))
     assert not cluster.create("t").results[0].error

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayqueue._internal.files import OsFiles
 from rayqueue.data.datasource import (
     ANY_NODE,
     SPLIT_POINTS,
@@ -21,11 +22,10 @@ from rayqueue.data.datasource import (
     split_intervals,
 )
 from rayqueue.data.topic_range import TopicRange
-from rayqueue.protocol.batch_header import ENTRY_SIZE
-from rayqueue.protocol.batches import ENTRY
+from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.batches import ENTRY
+from rayqueue.format.segment import Segment
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
-from rayqueue.storage.files import OsFiles
-from rayqueue.storage.segment import Segment
 from tests.unit.storage.harness import open_log, scratch
 
 # Splitting

@@ -10,7 +10,7 @@ import pytest
 
 import rayqueue
 from rayqueue import TopicPartition
-from rayqueue.client.metadata import ClusterMetadata
+from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange
 from rayqueue.errors import OffsetOutOfRange, UnknownTopicOrPartition

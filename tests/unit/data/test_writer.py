@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.accumulator import ProducerTopic
-from rayqueue.client.idempotence import FixedIdentity
+from rayqueue._internal.murmur2 import partition_of
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.data.connection import connect
@@ -33,10 +34,9 @@ from rayqueue.data.writer import (
     written_by,
 )
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
-from rayqueue.protocol.murmur2 import partition_of
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
 
@@ -354,7 +354,7 @@ def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.M
     assert len(others) == 1200 + 100 + 20
     assert (written_by(topic, 8, bootstrap_servers=env.servers) - found).offsets == 100
 
-    monkeypatch.setattr("rayqueue.replication.apis.MAX_INTERVALS", 1)
+    monkeypatch.setattr("rayqueue.server.replication.apis.MAX_INTERVALS", 1)
     with connect({"bootstrap_servers": env.servers}) as (client, _):
         info = client.topic(topic)
         assert find_written(client, info, 7, {}) == found

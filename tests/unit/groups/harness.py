@@ -6,11 +6,6 @@ from itertools import count
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.groups import coordinator as groups
-from rayqueue.groups.assignors import TopicMetadata
-from rayqueue.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.groups.group import ShardState
-from rayqueue.groups.records import BARRIER, EncodedRecord, decode_record, encode_record
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -23,6 +18,11 @@ from rayqueue.protocol.groups import (
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.server.groups.group import ShardState
+from rayqueue.server.groups.records import BARRIER, EncodedRecord, decode_record, encode_record
 
 OK = 0
 

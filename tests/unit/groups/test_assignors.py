@@ -8,7 +8,8 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.groups.assignors import (
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.server.groups.assignors import (
     Assignment,
     Members,
     MemberSubscription,
@@ -17,7 +18,6 @@ from rayqueue.groups.assignors import (
     assign_range,
     assign_uniform,
 )
-from rayqueue.protocol.groups import GroupPartition
 from tests.unit.groups.harness import topic, topic_id
 
 NAMES = st.sampled_from(("t0", "t1", "t2", "t3"))

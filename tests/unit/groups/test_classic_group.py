@@ -21,10 +21,10 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownMember,
 )
-from rayqueue.groups import classic_group, consumer_protocol
-from rayqueue.groups import coordinator as groups
 from rayqueue.protocol import kafka_groups as rpc
 from rayqueue.protocol.groups import CommittedOffset, DeleteGroupRequest, GroupPartition, assigned_partitions
+from rayqueue.server.groups import classic_group, consumer_protocol
+from rayqueue.server.groups import coordinator as groups
 from tests.unit.groups.harness import OK, Member, Shard, topic_id
 
 SESSION_MS, REBALANCE_MS = 10_000, 30_000

@@ -6,8 +6,6 @@ import msgspec
 import pytest
 
 from rayqueue import errors
-from rayqueue.groups import coordinator as groups
-from rayqueue.groups.records import GroupKey, GroupMetadata, decode_record
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -16,6 +14,8 @@ from rayqueue.protocol.groups import (
     ListGroupsRequest,
     OffsetFetchRequest,
 )
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.records import GroupKey, GroupMetadata, decode_record
 from tests.unit.groups.harness import OK, Member, Shard, counts, join_all, stabilize, topic, topic_id, two_members
 
 LIST = ListGroupsRequest(0)

@@ -12,7 +12,6 @@ from rayqueue.errors import (
     UnknownMember,
     UnsupportedAssignor,
 )
-from rayqueue.groups.coordinator import StreamClosed
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -20,6 +19,7 @@ from rayqueue.protocol.groups import (
     GroupHeartbeatRequest,
     assigned_partitions,
 )
+from rayqueue.server.groups.coordinator import StreamClosed
 from tests.unit.groups.harness import OK, Member, Shard, counts, join_all, stabilize, topic_id, two_members
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from rayqueue import errors
-from rayqueue.groups.coordinator import MAX_EXPIRED_RECORDS_PER_STEP, TopicsChanged
 from rayqueue.protocol.groups import (
     LEAVE_STATIC_EPOCH,
     NO_OFFSET,
@@ -19,6 +18,7 @@ from rayqueue.protocol.groups import (
     OffsetFetchRequest,
     Subscription,
 )
+from rayqueue.server.groups.coordinator import MAX_EXPIRED_RECORDS_PER_STEP, TopicsChanged
 from tests.unit.groups.harness import OK, Member, Shard, join_all, stabilize, topic, topic_id
 
 HOUR_MS = 3_600_000

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.client.descriptions import describe_cluster
+from rayqueue.client.admin.descriptions import describe_cluster
 from rayqueue.net.addresses import format_addresses, parse_addresses
 from rayqueue.protocol.controller import MetadataResponse
 

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import (
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     LOG_APPEND_TIME,
     BatchHeader,
@@ -22,8 +22,8 @@ from rayqueue.protocol.batch_header import (
     pack_entry,
     unpack_headers,
 )
-from rayqueue.protocol.batches import Entries, batch_header, decode, encode_batch, gap_batch, is_gap, unpack_entries
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
+from rayqueue.format.batches import Entries, batch_header, decode, encode_batch, gap_batch, is_gap, unpack_entries
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from tests.unit.storage.harness import batch, expected
 
 CODECS = ["none", "lz4", "zstd"]
@@ -170,7 +170,7 @@ def test_incomplete_index_entry_is_rejected(unpack) -> None:
 
 def test_modules_for_the_coordinator_import_neither_arrow_nor_numpy() -> None:
     script = (
-        "import sys, rayqueue.protocol.batch_header, rayqueue.storage.files\n"
+        "import sys, rayqueue.format.batch_header, rayqueue._internal.files\n"
         "assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.decoding import to_storage
-from rayqueue.client.partitioner import partitions_of_keys
+from rayqueue._internal.murmur2 import partition_of
+from rayqueue.client.producer.partitioner import partitions_of_keys
+from rayqueue.client.values.decoding import to_storage
 from rayqueue.errors import RecordTooLarge
-from rayqueue.protocol.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schemas import TIMESTAMP_TYPE, typed_log_schema
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.murmur2 import partition_of
-from rayqueue.protocol.schemas import TIMESTAMP_TYPE, typed_log_schema
 from tests.acceptance.column_samples import SUPPORTED, nested
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})

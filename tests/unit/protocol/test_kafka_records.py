@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.records import RecordRun
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS
 from tests.kafka.support import build_batch, parse_batches, parse_records, replace_payload
 
 NOW_MS = 123_456

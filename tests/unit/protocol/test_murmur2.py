@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.protocol.murmur2 import murmur2, murmur2_column, partition_of
+from rayqueue._internal.murmur2 import murmur2, murmur2_column, partition_of
 
 # org.apache.kafka.common.utils.UtilsTest.testMurmur2 (signed there)
 KAFKA = {

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import CorruptRecord
-from rayqueue.protocol import ipc, small_batches
-from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, TIMESTAMP_TYPE
-from rayqueue.protocol.small_batches import (
+from rayqueue.format import ipc, small_batches
+from rayqueue.format.batch_header import BatchHeader
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, TIMESTAMP_TYPE
+from rayqueue.format.small_batches import (
     READ_PAIRS_MAX,
     READ_RECORDS_MAX,
     WRITE_RECORDS_MAX,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any, TypeVar
 
-from rayqueue.raft import messages
-from rayqueue.raft.messages import (
+from rayqueue.server.raft import messages
+from rayqueue.server.raft.messages import (
     AppendRequest,
     AppendResponse,
     Entry,
@@ -17,7 +17,7 @@ from rayqueue.raft.messages import (
     VoteResponse,
     first_entries,
 )
-from rayqueue.raft.raft import RaftConfig, RaftNode
+from rayqueue.server.raft.raft import RaftConfig, RaftNode
 
 T = TypeVar("T")
 A, B, C, D = (Voter(one, "x") for one in (1, 2, 3, 4))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.errors import ConfigError, ProtocolError
-from rayqueue.raft import messages
-from rayqueue.raft.log import RaftLog
-from rayqueue.raft.messages import Action, ReadReady
-from rayqueue.raft.raft import Mode, Progress, RaftConfig, ReadQueue, WriteTracker, apply_membership_change
+from rayqueue.server.raft import messages
+from rayqueue.server.raft.log import RaftLog
+from rayqueue.server.raft.messages import Action, ReadReady
+from rayqueue.server.raft.raft import Mode, Progress, RaftConfig, ReadQueue, WriteTracker, apply_membership_change
 from tests.unit.raft.harness import A, B, C, D
 
 TRIO = messages.Membership((A, B, C))

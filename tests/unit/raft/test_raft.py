@@ -6,8 +6,8 @@ from unittest.mock import ANY
 
 import pytest
 
-from rayqueue.raft import messages
-from rayqueue.raft.messages import (
+from rayqueue.server.raft import messages
+from rayqueue.server.raft.messages import (
     AppendRequest,
     AppendResponse,
     Entry,

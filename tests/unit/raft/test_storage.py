@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
+from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.errors import CorruptLog, StorageError, UnsupportedVersion
-from rayqueue.raft import messages, storage
-from rayqueue.raft.messages import (
+from rayqueue.server.raft import messages, storage
+from rayqueue.server.raft.messages import (
     MEMBERSHIP,
     Entry,
     Membership,
@@ -24,8 +25,7 @@ from rayqueue.raft.messages import (
     encode,
     first_entries,
 )
-from rayqueue.raft.storage import RaftStorage, open_or_rejoin, read_state
-from rayqueue.storage.files import AppendFile, OsFiles, Piece
+from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
 from tests.simulation.quorum.node import DiskState
 from tests.unit.storage.harness import FullDisk, PowerLoss
 

@@ -6,8 +6,8 @@ import errno
 import threading
 from pathlib import Path
 
-from rayqueue.storage.files import OsFiles
-from rayqueue.storage.log import Log
+from rayqueue._internal.files import OsFiles
+from rayqueue.server.storage.log import Log
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.coordination.metadata import PartitionRecord
-from rayqueue.replication.isr import UNKNOWN_OFFSET, IsrTracker
+from rayqueue.server.coordination.metadata import PartitionRecord
+from rayqueue.server.replication.isr import UNKNOWN_OFFSET, IsrTracker
 
 CONFIG = BrokerConfig.parse(
     {"replica.lag.time.max.ms": 10_000, "replica.socket.timeout.ms": 2_000, "replica.fetch.backoff.ms": 100}

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
-from rayqueue.client.tables import TopicLayout
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CorruptRecord,
@@ -27,16 +27,16 @@ from rayqueue.errors import (
     SchemaMismatch,
     UnsupportedVersion,
 )
-from rayqueue.protocol import ipc, small_batches
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
-from rayqueue.protocol.batches import decode, encode_batch, unpack_entries
+from rayqueue.format import ipc, small_batches
+from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
+from rayqueue.format.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema, typed_log_schema
+from rayqueue.format.small_batches import write_message
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema, typed_log_schema
-from rayqueue.protocol.small_batches import write_message
-from rayqueue.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
-from rayqueue.storage.cleaner import KeyColumns, LogCleaner
-from rayqueue.storage.log import Log, marker_path
+from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
+from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.log import Log, marker_path
 from tests.unit.storage.harness import FastFiles, batch, log_directory, scratch, with_version
 
 NOW = 1_700_000_000_000

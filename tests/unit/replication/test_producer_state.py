@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
-from rayqueue.protocol.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
-from rayqueue.replication.producer_state import RETAINED_BATCHES, ProducerStateManager
+from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
+from rayqueue.server.replication.producer_state import RETAINED_BATCHES, ProducerStateManager
 
 PRODUCER = 7
 

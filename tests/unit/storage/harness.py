@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.config.topic import TopicConfig
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader
-from rayqueue.protocol.batches import batch_header, decode, encode_batch, unpack_entries
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
-from rayqueue.storage.files import AppendFile, OsFiles, Piece
-from rayqueue.storage.log import Log, marker_path
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader
+from rayqueue.format.batches import batch_header, decode, encode_batch, unpack_entries
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.server.storage.log import Log, marker_path
 
 NO_LIMIT = 1 << 62
 

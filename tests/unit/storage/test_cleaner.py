@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, StorageError
-from rayqueue.protocol import ipc
-from rayqueue.protocol.batch_header import BatchHeader
-from rayqueue.protocol.batches import batch_header, decode, encode_batch, unpack_entries
-from rayqueue.protocol.schemas import typed_log_schema
-from rayqueue.replication.log_validator import parse_log_batches
-from rayqueue.storage.cleaner import (
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import BatchHeader
+from rayqueue.format.batches import batch_header, decode, encode_batch, unpack_entries
+from rayqueue.format.schemas import typed_log_schema
+from rayqueue.server.replication.log_validator import parse_log_batches
+from rayqueue.server.storage.cleaner import (
     KeyColumns,
     KeyHashes,
     LogCleaner,
@@ -28,7 +28,7 @@ from rayqueue.storage.cleaner import (
     key_columns,
     needs_cleaning,
 )
-from rayqueue.storage.log import Log, marker_path
+from rayqueue.server.storage.log import Log, marker_path
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,

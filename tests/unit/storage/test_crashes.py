@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from rayqueue.errors import CorruptLog
-from rayqueue.protocol.batches import batch_header
-from rayqueue.storage import inspection
-from rayqueue.storage.checkpoint import read_checkpoint
-from rayqueue.storage.cleaner import KeyColumns, LogCleaner
-from rayqueue.storage.log import Log
+from rayqueue.format.batches import batch_header
+from rayqueue.format.checkpoint import read_checkpoint
+from rayqueue.server.storage import inspection
+from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.log import Log
 from tests.unit.storage.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
 
 SETTINGS = {

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from rayqueue.cli.log import log_commands
 from rayqueue.errors import StorageError, UnsupportedVersion
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA, serialize_schema
-from rayqueue.storage import inspection
-from rayqueue.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.server.storage import inspection
+from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
 from tests.unit.storage.harness import (
     NO_LIMIT,
     Crash,

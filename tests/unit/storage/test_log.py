@@ -13,15 +13,15 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.protocol.batch_header import unpack_headers
-from rayqueue.protocol.batches import gap_batch
-from rayqueue.protocol.ipc import decompressed_size
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
-from rayqueue.replication.log_validator import parse_log_batches
-from rayqueue.storage import log as log_module
-from rayqueue.storage.files import AppendFile
-from rayqueue.storage.log import delete_log, delete_quarantine, marker_path, quarantine
+from rayqueue.format.batch_header import unpack_headers
+from rayqueue.format.batches import gap_batch
+from rayqueue.format.ipc import decompressed_size
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.server.replication.log_validator import parse_log_batches
+from rayqueue.server.storage import log as log_module
+from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.protocol.batches import decode, unpack_entries
-from rayqueue.protocol.schemas import DEFAULT_SCHEMA
-from rayqueue.storage import mapped
-from rayqueue.storage.cleaner import KeyColumns, LogCleaner
-from rayqueue.storage.log import marker_path, quarantine
-from rayqueue.storage.mapped import MappedLog
-from rayqueue.storage.segment import LogSlice
+from rayqueue.format import mapped
+from rayqueue.format.batches import decode, unpack_entries
+from rayqueue.format.mapped import MappedLog
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.segment import LogSlice
+from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.log import marker_path, quarantine
 from tests.unit.storage.harness import NO_LIMIT, FastFiles, batch_of, fill, flip_bit, open_log, record, segment_files
 
 

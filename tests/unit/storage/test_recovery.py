@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import CorruptLog, CorruptRecord, StorageError, UnsupportedVersion
-from rayqueue.protocol import ipc
+from rayqueue.format import ipc
 from tests.unit.storage.harness import (
     FastFiles,
     FullDisk,

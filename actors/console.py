@@ -1,0 +1,111 @@
+"""The `Console` actor, which runs the console's HTTP server in its own process.
+
+The broker that `ClusterState.console_broker` selects starts and supervises it. The console follows the metadata log
+like the other processes of a broker, and its registration publishes its address. The controller never waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from typing import Any
+
+from aiohttp import web
+
+from rayqueue.actors.actor import BrokerActor
+from rayqueue.console.app import create_app
+from rayqueue.console.context import ConsoleContext
+from rayqueue.net.server import listening_socket
+from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
+from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
+from rayqueue.server.options import BrokerOptions, console_url
+
+log = logging.getLogger(__name__)
+
+# The console tries this port first if broker 0 has a preferred port too, as it does with `rayqueue start`.
+PREFERRED_PORT = 8092
+# Event streams never end, so a stop cancels the running handlers almost immediately.
+SHUTDOWN_TIMEOUT_S = 0.05
+KEEPALIVE_TIMEOUT_S = 75.0
+# The cursor of a page of messages has an entry for each partition.
+MAX_URL_BYTES = 256 << 10
+
+
+class HttpListener:
+    """Implements `Listener` for an aiohttp application.
+
+    Args:
+        tls: The TLS context for HTTPS, or None for HTTP.
+    """
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self.port = 0
+        self._tls = tls
+        self._runner: web.AppRunner | None = None
+        self._server: asyncio.Server | None = None
+
+    async def start(self, app: web.Application) -> None:
+        """Starts the application without listening."""
+        # There is no access log, because URLs contain tickets and filters.
+        runner = web.AppRunner(
+            app,
+            access_log=None,
+            max_line_size=MAX_URL_BYTES,
+            handler_cancellation=True,
+            shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+        )
+        await runner.setup()
+        self._runner = runner
+
+    async def listen(self, host: str, port: int) -> int:
+        assert self._runner is not None and self._runner.server is not None
+        sock = listening_socket(host, port)
+        self._server = await asyncio.get_running_loop().create_server(self._runner.server, sock=sock, ssl=self._tls)
+        self.port = sock.getsockname()[1]
+        return self.port
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+
+    async def stop(self) -> None:
+        """Closes all connections and stops the application."""
+        if self._runner is not None:
+            await self._runner.cleanup()
+
+
+class Console(BrokerActor):
+    """The process of the web console. The keyword arguments are those of `Actor`.
+
+    Args:
+        options: The options of the broker on whose node it runs.
+        ray_dashboard_url: The target of links to Ray's actors and jobs, or "".
+    """
+
+    def __init__(self, options: BrokerOptions, ray_dashboard_url: str = "", **keywords: Any) -> None:
+        super().__init__("console", options, **keywords)
+        self.listener = self._http = HttpListener(self._tls.server)
+        self.context = ConsoleContext(self, ray_dashboard_url)
+        self.start()
+
+    async def run(self) -> None:
+        options = self.options
+        await self.acquire_lock([options.console_lock])
+        await self._http.start(create_app(self.context))
+        await self.listen("console", options.console_port, PREFERRED_PORT if options.preferred_port else 0)
+        request = RegisterConsole(options.broker_id, self.incarnation, options.advertised_host, self.port)
+        await self.register(REGISTER_CONSOLE, request)
+        log.info("The console is listening at %s", console_url(options.config, options.advertised_host, self.port))
+        self.set_running()
+
+    async def close(self) -> None:
+        await self._http.stop()
+        await self.context.close()
+
+    def registered_incarnation(self, state: ClusterState) -> str | None:
+        return state.incarnation_of(CONSOLE) or None
+
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        self.context.on_metadata(state, records, index, is_snapshot)

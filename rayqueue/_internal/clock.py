@@ -1,0 +1,17 @@
+"""The two clocks of a server."""
+
+from __future__ import annotations
+
+import time
+
+_BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def boot_ms() -> int:
+    """Returns the clock for deadlines, in milliseconds. It is monotonic and advances while the machine is suspended."""
+    return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
+
+
+def wall_ms() -> int:
+    """Returns the clock for timestamps and retention, in milliseconds since the epoch."""
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,1 @@
+"""The operations of the admin client, and their results."""

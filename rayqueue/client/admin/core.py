@@ -1,0 +1,713 @@
+"""The operations of the admin client, which `rayqueue.AdminClient` and `rayqueue.aio.AdminClient` both run.
+
+This module does no I/O. The public operations are documented on `rayqueue.AdminClient`.
+
+Every operation ends in bounded time. A lookup is limited by `request.timeout.ms`, and a change of the metadata by
+`CHANGE_TIMEOUT_MS`. An operation can be cancelled at any `await`, because the client keeps no state for it. A change
+that has already been sent may still take effect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import logging
+import time
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple, TypeVar
+
+import pyarrow as pa
+
+from rayqueue.client.admin import descriptions
+from rayqueue.client.admin.descriptions import (
+    INTERNAL_PREFIX,
+    ClusterDescription,
+    ConfigEntry,
+    GroupDescription,
+    GroupSummary,
+    NewTopic,
+    OffsetReset,
+    PartitionReassignment,
+    TopicDescription,
+    user_schema,
+)
+from rayqueue.client.arguments import (
+    PartitionLike,
+    PartitionMap,
+    as_int64,
+    check_text,
+    partition_key,
+    timestamp_ms,
+    topic_names,
+    topic_partition,
+    topic_partitions,
+)
+from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
+from rayqueue.client.values.tables import pandas_field
+from rayqueue.config.clients import AdminConfig
+from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
+from rayqueue.config.settings import merge
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    GroupNotFound,
+    InvalidPartitions,
+    InvalidReplicaAssignment,
+    InvalidReplicationFactor,
+    InvalidTopic,
+    NotGroupCoordinator,
+    NotLeaderOrFollower,
+    OffsetOutOfRange,
+    RayQueueError,
+    SchemaMismatch,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+    from_code,
+)
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schemas import (
+    data_fields,
+    declared_type,
+    deserialize_schema,
+    leaf_types,
+    serialize_schema,
+    typed_log_schema,
+)
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.protocol.controller import (
+    ALTER_CONFIG,
+    CREATE_PARTITIONS,
+    CREATE_TOPICS,
+    DELETE_TOPICS,
+    ELECT_LEADERS,
+    MAX_SCHEMA_BYTES,
+    METADATA,
+    REASSIGN_PARTITIONS,
+    AlterConfigRequest,
+    BrokerInfo,
+    ChangeResponse,
+    CreatePartitionsRequest,
+    CreateTopicsRequest,
+    DeleteTopicsRequest,
+    ElectLeadersRequest,
+    Endpoint,
+    MetadataRequest,
+    MetadataResponse,
+    NamedError,
+    Reassignment,
+    ReassignPartitionsRequest,
+    TopicInfo,
+    TopicSpec,
+)
+from rayqueue.protocol.groups import (
+    DELETE_GROUP,
+    DESCRIBE_GROUP,
+    FIND_GROUP_COORDINATOR,
+    LIST_GROUPS,
+    OFFSET_COMMIT,
+    CommittedOffset,
+    DeleteGroupRequest,
+    DescribeGroupRequest,
+    FindGroupCoordinatorRequest,
+    GroupPartition,
+    ListGroupsRequest,
+    OffsetCommitRequest,
+)
+from rayqueue.protocol.replica import (
+    DELETE_RECORDS,
+    DESCRIBE_LOGS,
+    EARLIEST_TIMESTAMP,
+    FIND_TIMESTAMPS,
+    LATEST_TIMESTAMP,
+    DeleteRecordsQuery,
+    DeleteRecordsRequest,
+    FindTimestampsRequest,
+    LogDescription,
+    OffsetResult,
+    TimestampQuery,
+)
+from rayqueue.types import OFFSET_END, TopicPartition
+
+log = logging.getLogger("rayqueue.client")
+
+T = TypeVar("T")
+ChangeT = TypeVar("ChangeT", bound=ChangeResponse)
+PartitionKey = tuple[str, int]
+
+# The time that the coordinator may wait for the affected replicas to apply a change.
+CHANGE_TIMEOUT_MS = 30_000
+# The additional time that the client waits for the coordinator's response.
+CHANGE_MARGIN_S = 5.0
+# The time that a broker has to replay a change before the client stops waiting for it.
+PROPAGATION_TIMEOUT_S = 2.0
+# The time after which a description reports a leader as unavailable.
+DESCRIBE_TIMEOUT_S = 3.0
+
+_KEEP_THROTTLE = -1
+_NO_THROTTLE = 0
+
+
+class _LogResult(NamedTuple):
+    description: LogDescription | None
+    error: int = 0
+    message: str = ""
+
+
+class AdminCore:
+    """Implements the admin operations on one client's metadata cache and connections."""
+
+    def __init__(self, metadata: ClusterMetadata) -> None:
+        self._metadata = metadata
+        self._network = metadata.network
+        self._scheduler = metadata.scheduler
+        self._bounded = metadata.with_default_timeout
+        # The metadata index of this client's latest change. Lookups wait for it, so that the client reads its writes.
+        self._change_index = -1
+
+    # Topics
+
+    async def create_topic(self, topic: NewTopic, exist_ok: bool) -> None:
+        try:
+            await self.create_topics([topic])
+        except TopicAlreadyExists:
+            if not exist_ok:
+                raise
+            if difference := _difference(await self._topic(topic.name), _topic_spec(topic)):
+                raise TopicAlreadyExists(
+                    f"Topic {topic.name!r} already exists with a different definition: {difference}."
+                ) from None
+
+    async def create_topics(self, topics: Sequence[NewTopic]) -> None:
+        if not isinstance(topics, Iterable):
+            raise ConfigError(f"create_topics takes a list of NewTopic objects, not {topics!r}.")
+        specs = [_topic_spec(topic) for topic in topics]
+        for name, count in Counter(spec.name for spec in specs).items():
+            if count > 1:
+                raise TopicAlreadyExists(f"Topic {name!r} is listed twice. Remove one of the entries.")
+        results = []
+        for batch in _split_specs(specs):
+            results += (await self._change(CREATE_TOPICS, CreateTopicsRequest(batch, CHANGE_TIMEOUT_MS))).results
+        _check_results(results, "create")
+
+    async def delete_topic(self, name: str) -> None:
+        names = await self.list_topics(internal=True)
+        if name not in names:
+            similar = difflib.get_close_matches(str(name), names, n=1)
+            hint = f"Did you mean {similar[0]!r}?" if similar else "Run `rayqueue topic list` to see all topics."
+            raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
+        response = await self._change(DELETE_TOPICS, DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))
+        # The topic is unknown if an earlier attempt deleted it and the response was lost.
+        with contextlib.suppress(UnknownTopicOrPartition):
+            _check_results(response.results, "delete")
+
+    async def create_partitions(self, name: str, partitions: int) -> None:
+        current = len((await self._topic(name)).partitions)
+        total = as_int64(partitions)
+        if total is None or total <= current:
+            raise InvalidPartitions(
+                f"Topic {name!r} has {current} partitions. The new total must be greater than that, not {partitions!r}."
+            )
+        response = await self._change(CREATE_PARTITIONS, CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
+        _check_results(response.results, "change")
+
+    async def list_topics(self, internal: bool) -> list[str]:
+        names = (topic.name for topic in (await self._refresh()).topics)
+        return sorted(name for name in names if internal or not name.startswith(INTERNAL_PREFIX))
+
+    async def describe_topics(self, names: Iterable[str] | None, internal: bool) -> list[TopicDescription]:
+        if names is None:
+            topics = sorted((await self._refresh()).topics, key=lambda topic: topic.name)
+            topics = [topic for topic in topics if internal or not topic.name.startswith(INTERNAL_PREFIX)]
+        else:
+            names = topic_names(names)
+            by_name = await self._topics(names)
+            topics = [by_name[name] for name in names]
+        logs = await self._describe_logs(topics)
+        return [descriptions.describe_topic(topic, logs) for topic in topics]
+
+    async def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
+        return descriptions.describe_config(await self._topic(name))
+
+    async def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
+        changes = _config_changes(config, await self._topic(name))
+        response = await self._change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
+        _check_results(response.results, "change")
+
+    # Records
+
+    async def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
+        targets = _deletion_offsets(offsets)
+        topics = await self._topics_of(targets)
+        # The end is looked up only once. A retry of the deletion must not delete records that have arrived since.
+        to_end = [key for key, offset in targets.items() if offset == OFFSET_END]
+        targets |= await self._list_offsets(topics, to_end, LATEST_TIMESTAMP)
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[OffsetResult]:
+            request = DeleteRecordsRequest([DeleteRecordsQuery(q.topic_id, q.partition, q.argument) for q in batch])
+            return (await self._network.call(leader, DELETE_RECORDS, request)).results
+
+        queries = [PartitionQuery(*key, offset, topics[key[0]].topic_id) for key, offset in targets.items()]
+        results = await self._bounded(self._metadata.query_leaders(queries, send))
+        return {TopicPartition(*key): result.offset for key, result in zip(targets, results, strict=True)}
+
+    # Brokers and leaders
+
+    async def describe_cluster(self) -> ClusterDescription:
+        return descriptions.describe_cluster(await self._refresh())
+
+    async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
+        if partitions is None:
+            if unclean:
+                raise ConfigError("An unclean election can lose acknowledged records, so you must name the partitions.")
+            return (await self._change(ELECT_LEADERS, ElectLeadersRequest(None))).moved
+        keys = [partition_key(tp) for tp in topic_partitions(partitions)]
+        topics = await self._topics_of(keys)
+        request = ElectLeadersRequest([(topics[name].topic_id, number) for name, number in keys], unclean)
+        response = await self._change(ELECT_LEADERS, request)
+        for (name, number), code in zip(keys, response.errors, strict=False):
+            if code and unclean:
+                raise from_code(code, f"No replica of {name}-{number} is online. Start one of its brokers.")
+            if code:
+                raise from_code(
+                    code, f"The preferred leader of {name}-{number} is offline or out of sync. Retry later."
+                )
+        return response.moved
+
+    async def reassign_partitions(self, assignment: PartitionMap[Sequence[int] | None], throttle: int | None) -> None:
+        if not isinstance(assignment, Mapping):
+            raise ConfigError(
+                f"assignment must be a dict from (topic, partition) to broker ids or None, not {assignment!r}."
+            )
+        if throttle is not None and (type(throttle) is not int or throttle < 1):
+            raise ConfigError(
+                f"throttle must be an integer in bytes per second, or None for no limit, not {throttle!r}."
+            )
+        targets = {partition_key(key): replicas for key, replicas in assignment.items()}
+        topics = await self._topics_of(targets)
+        changes = [
+            Reassignment(topics[name].topic_id, number, _broker_ids(replicas, f"{name}-{number}"))
+            for (name, number), replicas in targets.items()
+        ]
+        if throttle is None:
+            # The throttle applies to the whole cluster, so a cancellation must not lift it for other reassignments.
+            throttle = _KEEP_THROTTLE if all(change.replicas is None for change in changes) else _NO_THROTTLE
+        response = await self._change(REASSIGN_PARTITIONS, ReassignPartitionsRequest(changes, throttle))
+        _check_results(response.results, "reassign")
+
+    async def list_partition_reassignments(self) -> dict[TopicPartition, PartitionReassignment]:
+        return {
+            TopicPartition(topic.name, p.partition): PartitionReassignment(
+                list(p.replicas), list(p.adding), list(p.removing), list(p.isr)
+            )
+            for topic in (await self._refresh()).topics
+            for p in topic.partitions
+            if p.adding or p.removing
+        }
+
+    # Consumer groups
+
+    async def list_groups(self) -> list[GroupSummary]:
+        # The offsets topic is created with the first group.
+        shards = [p.partition for topic in (await self._refresh([GROUPS_TOPIC])).topics for p in topic.partitions]
+        calls = (
+            self._call_group_coordinator(
+                FindGroupCoordinatorRequest("", shard=shard), LIST_GROUPS, ListGroupsRequest(shard)
+            )
+            for shard in shards
+        )
+        responses = await self._bounded(self._scheduler.gather(calls))
+        groups = [
+            GroupSummary(g.group_id, g.state, g.members, g.group_type, g.protocol_type)
+            for response in responses
+            for g in response.groups
+        ]
+        return sorted(groups, key=lambda summary: summary.group)
+
+    async def describe_group(self, group: str) -> GroupDescription:
+        response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+        known = (await self._refresh()).topics
+        topics = descriptions.group_topics(response, {t.name: t for t in known}, {t.topic_id: t for t in known})
+        logs = await self._describe_logs(topics)
+        timestamps = await self._find_timestamps(descriptions.first_unconsumed(response, topics, logs))
+        return descriptions.describe_group(response, topics, logs, timestamps, time.time_ns() // 1_000_000)
+
+    async def reset_group_offsets(
+        self, group: str, to: str | datetime | int | PartitionMap[int], dry_run: bool, topics: Iterable[str] | None
+    ) -> list[OffsetReset]:
+        if isinstance(to, Mapping) and topics is not None:
+            raise ConfigError("reset_group_offsets does not accept topics together with explicit offsets.")
+        committed = await self._offsets_of_empty_group(group, must_exist=topics is None and not isinstance(to, Mapping))
+        infos = {topic.name: topic for topic in (await self._refresh()).topics}
+        names = {topic.topic_id: name for name, topic in infos.items()}
+        before = {(names[c.topic_id], c.partition): c.offset for c in committed if c.topic_id in names}
+
+        if isinstance(to, Mapping):
+            requested = {partition_key(key): offset for key, offset in to.items()}
+            infos = await self._topics_of(requested)
+            after = await self._check_in_range(infos, requested)
+        else:
+            timestamp = _reset_timestamp(to)
+            keys = list(before)
+            if topics is not None:
+                infos = await self._topics(topic_names(topics))
+                keys = [(name, p.partition) for name, topic in infos.items() for p in topic.partitions]
+            after = await self._list_offsets(infos, keys, timestamp)
+            # A partition without a record at or after the time continues with the next record that arrives.
+            after |= await self._list_offsets(infos, [key for key in keys if after[key] < 0], LATEST_TIMESTAMP)
+
+        if after and not dry_run:
+            offsets = [
+                CommittedOffset(infos[name].topic_id, number, offset) for (name, number), offset in after.items()
+            ]
+            response = await self._call_group(group, OFFSET_COMMIT, OffsetCommitRequest(group, "", 0, offsets))
+            for code, message in zip(response.errors, response.messages, strict=True):
+                if code:
+                    raise from_code(code, message)
+        return [OffsetReset(*key, before.get(key), offset) for key, offset in sorted(after.items())]
+
+    async def delete_group(self, group: str) -> None:
+        await self._call_group(group, DELETE_GROUP, DeleteGroupRequest(group))
+
+    async def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
+        tps = topic_partitions(partitions)
+        topics = await self._topics([tp.topic for tp in tps])
+        keys = [GroupPartition(topics[tp.topic].topic_id, tp.partition) for tp in tps]
+        await self._call_group(group, DELETE_GROUP, DeleteGroupRequest(group, keys))
+
+    async def _offsets_of_empty_group(self, group: str, must_exist: bool) -> list[CommittedOffset]:
+        try:
+            response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+        except GroupNotFound:
+            if must_exist:
+                raise
+            return []
+        if response.members:
+            has_static = any(member.instance_id for member in response.members)
+            hint = " A stopped static member counts until its session.timeout.ms expires." if has_static else ""
+            raise GroupNotEmpty(f"Group {group!r} has active members. Stop its consumers first.{hint}")
+        return response.offsets
+
+    async def _check_in_range(
+        self, topics: Mapping[str, TopicInfo], offsets: Mapping[PartitionKey, Any]
+    ) -> dict[PartitionKey, int]:
+        """Returns the offsets as integers, or raises `OffsetOutOfRange` if one is outside its partition."""
+        starts = await self._list_offsets(topics, list(offsets), EARLIEST_TIMESTAMP)
+        ends = await self._list_offsets(topics, list(offsets), LATEST_TIMESTAMP)
+        for key, offset in offsets.items():
+            if as_int64(offset) is None or not starts[key] <= offset <= ends[key]:
+                raise OffsetOutOfRange(
+                    f"Offset {offset!r} is outside {key[0]}-{key[1]}, which has offsets {starts[key]} to {ends[key]}."
+                )
+        return {key: int(offset) for key, offset in offsets.items()}
+
+    # Lookups
+
+    async def _refresh(self, topics: list[str] | None = None) -> MetadataResponse:
+        return await self._bounded(self._metadata.refresh(topics, self._change_index))
+
+    async def _topics(self, names: Iterable[str]) -> dict[str, TopicInfo]:
+        """Returns the current metadata of topics by name, or raises `UnknownTopicOrPartition`."""
+        names = list(dict.fromkeys(names))
+        found = {topic.name: topic for topic in (await self._refresh(topic_names(names))).topics}
+        # For a missing topic, `ClusterMetadata.topic` raises the error that suggests a similar name.
+        return {
+            name: found.get(name) or await self._bounded(self._metadata.topic(name, refresh=True)) for name in names
+        }
+
+    async def _topic(self, name: str) -> TopicInfo:
+        check_topic_name(name)
+        return (await self._topics([name]))[name]
+
+    async def _topics_of(self, keys: Iterable[PartitionKey]) -> dict[str, TopicInfo]:
+        """Works like `_topics` for the topics of some partitions, and also checks that the partitions exist."""
+        keys = list(keys)
+        topics = await self._topics(name for name, _ in keys)
+        for name, number in keys:
+            if not 0 <= number < len(topics[name].partitions):
+                raise unknown_partition(topics[name], number)
+        return topics
+
+    async def _list_offsets(
+        self, topics: Mapping[str, TopicInfo], keys: list[PartitionKey], timestamp: int
+    ) -> dict[PartitionKey, int]:
+        queries = [PartitionQuery(name, number, timestamp, topics[name].topic_id) for name, number in keys]
+        results = await self._bounded(self._metadata.list_offsets(queries))
+        return {key: result.offset for key, result in zip(keys, results, strict=True)}
+
+    async def _describe_logs(self, topics: list[TopicInfo]) -> descriptions.Logs:
+        """Returns the leader's description of each partition, or the reason why it is missing."""
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[_LogResult]:
+            response = await self._network.call(leader, DESCRIBE_LOGS, Empty())
+            hosted = {(entry.topic_id, entry.partition): _LogResult(entry) for entry in response.logs}
+            missing = _LogResult(None, NotLeaderOrFollower.code, "The leader has not opened the partition yet.")
+            return [hosted.get((query.topic_id, query.partition), missing) for query in batch]
+
+        queries = [PartitionQuery(t.name, p.partition, None, t.topic_id) for t in topics for p in t.partitions]
+        logs: dict[PartitionKey, LogDescription | str] = {}
+        for query, outcome in zip(queries, await self._ask_available_leaders(queries, send), strict=True):
+            description = outcome.description if isinstance(outcome, _LogResult) else None
+            logs[query.topic, query.partition] = description or str(outcome)
+        return logs
+
+    async def _find_timestamps(self, offsets: Mapping[PartitionKey, descriptions.RecordKey]) -> descriptions.Timestamps:
+        """Returns the timestamp of the first record from each offset on, unless its leader is unavailable."""
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[OffsetResult]:
+            request = FindTimestampsRequest([TimestampQuery(q.topic_id, q.partition, q.argument) for q in batch])
+            return (await self._network.call(leader, FIND_TIMESTAMPS, request)).results
+
+        queries = [PartitionQuery(*key, offset, topic_id) for key, (topic_id, _, offset) in offsets.items()]
+        outcomes = zip(offsets.values(), await self._ask_available_leaders(queries, send), strict=True)
+        return {key: outcome.timestamp for key, outcome in outcomes if isinstance(outcome, OffsetResult)}
+
+    async def _ask_available_leaders(self, queries: list[PartitionQuery], send: SendQueries[Any]) -> list[Any]:
+        """Returns the result of each query, or the reason why there is none after `DESCRIBE_TIMEOUT_S`."""
+        outcomes: dict[int, Any] = {}
+        timeout = min(DESCRIBE_TIMEOUT_S, self._network.request_timeout)
+        reason = f"The leader did not respond within {timeout:g} s."
+        try:
+            await self._scheduler.with_timeout(self._metadata.collect_from_leaders(queries, send, outcomes), timeout)
+        except UnknownTopicOrPartition as error:  # A topic was deleted after the lookup.
+            reason = str(error)
+        except RayQueueError as error:
+            if not error.retriable:
+                raise
+        return [outcomes.get(number, reason) for number in range(len(queries))]
+
+    # Requests to coordinators
+
+    async def _change(self, api: Api[Any, ChangeT], request: Any) -> ChangeT:
+        """Sends a change to the active coordinator, and waits until the live brokers have replayed it."""
+        # An unreachable cluster fails here after `request.timeout.ms`, instead of after the longer time for a change.
+        await self._refresh([])
+        timeout = CHANGE_TIMEOUT_MS / 1000 + CHANGE_MARGIN_S
+        response = await self._scheduler.with_timeout(self._metadata.call_coordinator(api, request, timeout), timeout)
+        self._change_index = max(self._change_index, response.index)
+        # Another client may ask any broker next, and it must see the change.
+        brokers = (await self._refresh([])).brokers
+        await self._scheduler.gather(self._await_replay(broker, response.index) for broker in brokers if broker.alive)
+        return response
+
+    async def _await_replay(self, broker: BrokerInfo, index: int) -> None:
+        call = self._network.call(Endpoint(-1, broker.host, broker.port, ""), METADATA, MetadataRequest([], index))
+        try:
+            await self._scheduler.with_timeout(call, PROPAGATION_TIMEOUT_S)
+        except RayQueueError as error:  # The broker has failed, and will replay the change when it returns.
+            log.info("Broker %d did not confirm metadata index %d: %s", broker.broker_id, index, error)
+
+    async def _call_group(self, group: str, api: Api[Any, T], request: Any) -> T:
+        if not check_text(group, "The group id"):
+            raise ConfigError("The group id must be a non-empty string.")
+        return await self._bounded(self._call_group_coordinator(FindGroupCoordinatorRequest(group), api, request))
+
+    async def _call_group_coordinator(self, find: FindGroupCoordinatorRequest, api: Api[Any, T], request: Any) -> T:
+        """Sends a request to a group coordinator, and repeats it after a failover."""
+
+        async def locate() -> Endpoint:
+            address = await self._metadata.call_broker(FIND_GROUP_COORDINATOR, find)
+            return Endpoint(address.broker_id, address.host, address.port, address.incarnation)
+
+        async def attempt() -> T:
+            endpoint = await locate()
+
+            async def check() -> None:
+                if await locate() != endpoint:
+                    raise NotGroupCoordinator("Another group coordinator has taken over.")
+
+            return await self._metadata.unless_replaced(self._network.call(endpoint, api, request), check)
+
+        return await self._network.retry(attempt)
+
+
+def _check_results(results: list[NamedError], verb: str) -> None:
+    """Raises the first error. If there are several results, the message lists the outcome of each."""
+    failed = [result for result in results if result.error]
+    if not failed:
+        return
+    if len(results) == 1:
+        raise from_code(failed[0].error, failed[0].message)
+    message = " ".join(f"Failed to {verb} {result.name!r}: {result.message}" for result in failed)
+    if succeeded := [repr(result.name) for result in results if not result.error]:
+        message += f" The request succeeded for {', '.join(succeeded)}."
+    raise from_code(failed[0].error, message)
+
+
+# Validation of arguments. The client checks types and everything that needs pyarrow. The coordinator checks the rest.
+
+
+def admin_settings(config: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Combines the arguments of an admin client's constructor. `config` may also be just the bootstrap servers."""
+    if isinstance(config, (str, list, tuple)):
+        config = {"bootstrap.servers": config}
+    return AdminConfig.normalize(merge(config, keywords))
+
+
+def _topic_spec(topic: NewTopic) -> TopicSpec:
+    """Validates a new topic. The random topic id in the result makes a repeated request idempotent."""
+    if not isinstance(topic, NewTopic):
+        raise ConfigError(f"Expected a NewTopic, not {topic!r}.")
+    if not isinstance(topic.name, str):
+        raise InvalidTopic(f"A topic name must be a str, not {type(topic.name).__name__}.")
+    partitions = _count(topic.partitions, "partitions", InvalidPartitions)
+    factor = topic.replication_factor
+    replicas = -1 if factor is None else _count(factor, "replication_factor", InvalidReplicationFactor)
+    columns = None if topic.schema is None else _declared_columns(topic.schema)
+    if topic.key_column is not None:
+        _check_column(topic.key_column, columns, "key_column", SchemaMismatch)
+    if not isinstance(topic.config or {}, Mapping):
+        raise ConfigError(f"config must be a dict of topic settings, not {type(topic.config).__name__}.")
+    configs = TopicConfig.to_texts(topic.config or {})
+    TopicConfig.parse(configs)
+    if configs.get("partition.by"):
+        _check_column(configs["partition.by"], columns, "partition.by", ConfigError)
+    schema = b"" if columns is None else serialize_schema(columns)
+    return TopicSpec(topic.name, partitions, replicas, configs, schema, topic.key_column or "", uuid.uuid4().bytes)
+
+
+def _split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
+    """Splits topics into batches that each fit into one `CreateTopicsRequest`."""
+    batches: list[list[TopicSpec]] = []
+    schema_bytes = 0
+    for spec in specs:
+        if not batches or len(batches[-1]) == MAX_SHORT_LIST or schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
+            batches.append([])
+            schema_bytes = 0
+        batches[-1].append(spec)
+        schema_bytes += len(spec.schema)
+    return batches
+
+
+def _count(value: object, name: str, error_class: type[RayQueueError]) -> int:
+    number = as_int64(value)
+    if number is None or number < 1:
+        raise error_class(f"{name} must be a positive integer, not {value!r}.")
+    return number
+
+
+def _declared_columns(schema: Any) -> pa.Schema:
+    """Validates the user's columns, and returns them with opaque extension types."""
+    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
+        base = schema.base_schema
+        if isinstance(base, pa.Schema):
+            schema = pa.schema([field for field in base if field.name in schema.names])
+        else:
+            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
+    if not isinstance(schema, pa.Schema):
+        raise SchemaMismatch(
+            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
+        )
+    columns = data_fields(typed_log_schema(schema))
+    # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
+    for field in columns:
+        for timestamp_type in filter(pa.types.is_timestamp, leaf_types(field.type)):
+            try:
+                pa.scalar(0, timestamp_type).as_py()
+            except (pa.ArrowException, KeyError, ValueError) as error:
+                raise SchemaMismatch(
+                    f"Column {field.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as 'UTC' "
+                    "or 'Europe/Berlin', or an offset such as '+02:00'."
+                ) from error
+    return pa.schema([declared_type(field).field for field in columns])
+
+
+def _check_column(column: str, schema: pa.Schema | None, name: str, error_class: type[RayQueueError]) -> None:
+    """Checks that the argument or setting `name` refers to a column of the schema."""
+    if schema is None:
+        raise error_class(f"{name}={column!r} requires a typed topic. Pass a schema with that column, or omit {name}.")
+    if column not in schema.names:
+        similar = difflib.get_close_matches(str(column), schema.names, n=1, cutoff=0.5)
+        hint = f"Did you mean {similar[0]!r}?" if similar else f"The columns are {', '.join(schema.names[:20])}."
+        raise error_class(f"{name}={column!r} is not a column of the schema. {hint}")
+
+
+def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
+    """Describes the first difference between an existing topic and a requested one, or returns an empty string."""
+    if len(topic.partitions) != spec.partitions:
+        return f"{len(topic.partitions)} partitions, not {spec.partitions}"
+    replicas = len(topic.partitions[0].replicas)
+    if spec.replication_factor not in (-1, replicas):
+        return f"replication factor {replicas}, not {spec.replication_factor}"
+    existing, requested = user_schema(topic), deserialize_schema(spec.schema) if spec.schema else None
+    if existing != requested or _extension_types(existing) != _extension_types(requested):
+        return f"{_format_schema(existing)}, not {_format_schema(requested)}"
+    if topic.key_column != spec.key_column:
+        return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
+    for name, value in spec.configs.items():
+        if topic.configs.get(name) != value:
+            return f"{name}={topic.configs.get(name)}, not {value}"
+    return ""
+
+
+def _extension_types(schema: pa.Schema | None) -> list[Any]:
+    """Returns what a comparison of opaque schemas ignores."""
+    nodes = (node for field in schema or () for node in ColumnType(field).walk())
+    return [(node.extension, node.tensor or node.metadata) for node in nodes]
+
+
+def _format_schema(schema: pa.Schema | None) -> str:
+    if schema is None:
+        return "no schema"
+    return "columns (" + ", ".join(f"{field.name}: {ColumnType(field)}" for field in schema) + ")"
+
+
+def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str | None]:
+    """Validates changes of a topic's settings, and returns them as text by dotted name. `None` removes an override."""
+    if not isinstance(config, Mapping) or not config:
+        raise ConfigError("config must be a dict of topic settings. A value of None restores the default.")
+    removed = {TopicConfig.lookup(key).name for key, value in config.items() if value is None}
+    changed = TopicConfig.to_texts({key: value for key, value in config.items() if value is not None})
+    if both := removed.intersection(changed):
+        raise ConfigError(f"Cannot both set and reset {', '.join(sorted(both))}.")
+    kept = {name: topic.configs[name] for name in topic.overrides if name in topic.configs and name not in removed}
+    TopicConfig.parse(kept | changed)
+    if changed.get("partition.by"):
+        _check_column(changed["partition.by"], user_schema(topic), "partition.by", ConfigError)
+    return {**changed, **dict.fromkeys(removed)}
+
+
+def _deletion_offsets(offsets: Any) -> dict[PartitionKey, int]:
+    """Converts the argument of `delete_records` to an offset for each partition."""
+    pairs: list[tuple[TopicPartition, Any]]
+    if isinstance(offsets, Mapping):
+        pairs = [(topic_partition(key), offset) for key, offset in offsets.items()]
+    else:
+        pairs = [(tp, tp.offset) for tp in topic_partitions(offsets)]
+    targets = {}
+    for tp, offset in pairs:
+        number = as_int64(offset)
+        if number is None or number < OFFSET_END:
+            raise OffsetOutOfRange(
+                f"The offset for {tp.topic}-{tp.partition} must be at least 0, or -1 to delete all records, not "
+                f"{offset!r}."
+            )
+        targets[tp.topic, tp.partition] = number
+    return targets
+
+
+def _broker_ids(replicas: Any, partition: str) -> list[int] | None:
+    if replicas is None:
+        return None
+    if not isinstance(replicas, (list, tuple)) or not replicas or not all(type(item) is int for item in replicas):
+        raise InvalidReplicaAssignment(
+            f"The replicas of {partition} must be a list of broker ids, or None to cancel, not {replicas!r}."
+        )
+    return list(replicas)
+
+
+def _reset_timestamp(to: Any) -> int:
+    """Converts the target of an offset reset to the timestamp of a `ListOffsets` request."""
+    if to == "earliest":
+        return EARLIEST_TIMESTAMP
+    if to == "latest":
+        return LATEST_TIMESTAMP
+    if isinstance(to, (datetime, int)) and not isinstance(to, bool):
+        return timestamp_ms(to)
+    raise ConfigError(
+        "The target must be 'earliest', 'latest', a datetime, milliseconds since the epoch, or a dict from partition "
+        f"to offset, not {to!r}."
+    )

@@ -1,0 +1,701 @@
+"""The arguments and results of the admin client's methods, and their construction from responses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import pyarrow as pa
+
+from rayqueue.client.values.decoding import resolve
+from rayqueue.config.settings import to_text
+from rayqueue.config.topic import TopicConfig
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schemas import data_fields, declared_type, deserialize_schema
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.protocol.groups import (
+    NO_OFFSET,
+    AssignedTopic,
+    DescribeGroupResponse,
+    MemberDescription,
+    assigned_partitions,
+)
+from rayqueue.protocol.replica import LogDescription
+from rayqueue.types import TopicPartition
+
+INTERNAL_PREFIX = "__"
+
+# Maps each topic and partition to the leader's description of its log, or to the reason why there is none.
+Logs = Mapping[tuple[str, int], LogDescription | str]
+# A topic id, a partition and an offset.
+RecordKey = tuple[bytes, int, int]
+# Maps an offset to the timestamp of the first record from there on, or to -1 if there is no such record.
+Timestamps = Mapping[RecordKey, int]
+
+
+@dataclass(frozen=True)
+class NewTopic:
+    """A topic for `AdminClient.create_topics`. The fields are the arguments of `AdminClient.create_topic`."""
+
+    name: str
+    partitions: int = 1
+    replication_factor: int | None = None
+    config: Mapping[str, Any] | None = None
+    schema: pa.Schema | None = None
+    key_column: str | None = None
+
+
+@dataclass(frozen=True)
+class PartitionDescription:
+    """The state of a partition. The offsets, `size` and `segments` are `None` if the leader did not respond.
+
+    Attributes:
+        partition: The partition number.
+        leader: The broker id of the leader, or -1 if there is no leader.
+        leader_epoch: A number that increases with every leader election.
+        replicas: The broker ids of all replicas, with the preferred leader first.
+        isr: The broker ids of the in-sync replicas.
+        endpoint: The `host:port` of the leader's process, or `""` if there is no leader.
+        start_offset: The first available offset.
+        end_offset: The offset after the last committed record (the high watermark).
+        size: The size of the leader's segments, in bytes.
+        segments: The number of segments on the leader.
+        path: The partition's directory on the leader's node.
+        error: The reason why the leader did not respond, or `""`.
+        adding: The replicas that a reassignment is adding.
+        removing: The replicas that a reassignment will remove.
+        elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
+        unclean_epoch: The last leader epoch that began with an unclean election, or -1.
+        suspect: The replicas that found corrupt or missing data and have not recovered yet.
+    """
+
+    partition: int
+    leader: int
+    leader_epoch: int
+    replicas: list[int]
+    isr: list[int]
+    endpoint: str = ""
+    start_offset: int | None = None
+    end_offset: int | None = None
+    size: int | None = None
+    segments: int | None = None
+    path: str = ""
+    error: str = ""
+    adding: list[int] = field(default_factory=list)
+    removing: list[int] = field(default_factory=list)
+    elr: list[int] = field(default_factory=list)
+    unclean_epoch: int = -1
+    suspect: list[int] = field(default_factory=list)
+
+    @property
+    def records(self) -> int | None:
+        """The end offset minus the start offset, or `None`. A compacted partition may have fewer records."""
+        if self.start_offset is None or self.end_offset is None:
+            return None
+        return self.end_offset - self.start_offset
+
+
+@dataclass(frozen=True)
+class TopicDescription:
+    """The state of a topic.
+
+    Attributes:
+        name: The name of the topic.
+        topic_id: The topic's UUID as 32 hexadecimal digits. A recreated topic has a new id.
+        partitions: The partitions, in order.
+        schema: The Arrow schema of a typed topic, or `None`.
+        key_column: The key column of a typed topic, or `None`.
+        configs: The effective value of every setting, as a string, by dotted name.
+        overrides: The names of the settings that were set on this topic.
+    """
+
+    name: str
+    topic_id: str
+    partitions: list[PartitionDescription]
+    schema: pa.Schema | None
+    key_column: str | None
+    configs: dict[str, str]
+    overrides: list[str]
+
+    @property
+    def replication_factor(self) -> int:
+        """The number of replicas of the first partition, excluding replicas that are being added."""
+        return len(self.partitions[0].replicas) - len(self.partitions[0].adding) if self.partitions else 0
+
+    @property
+    def records(self) -> int | None:
+        """The sum of the partitions' `records`, or `None` if a leader did not respond."""
+        counts = [p.records for p in self.partitions]
+        known = [count for count in counts if count is not None]
+        return sum(known) if len(known) == len(counts) else None
+
+    @property
+    def size(self) -> int | None:
+        """The size of all partitions on their leaders in bytes, or `None` if a leader did not respond."""
+        known = [p.size for p in self.partitions if p.size is not None]
+        return sum(known) if len(known) == len(self.partitions) else None
+
+    @property
+    def internal(self) -> bool:
+        """Whether this is an internal topic, such as `__consumer_offsets`."""
+        return self.name.startswith(INTERNAL_PREFIX)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON. The schema becomes a dict from column name to type."""
+        return {
+            "name": self.name,
+            "topic_id": self.topic_id,
+            "internal": self.internal,
+            "replication_factor": self.replication_factor,
+            "records": self.records,
+            "size": self.size,
+            "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
+            "key_column": self.key_column,
+            "configs": dict(self.configs),
+            "overrides": list(self.overrides),
+            "partitions": [{**asdict(p), "records": p.records} for p in self.partitions],
+        }
+
+    def __repr__(self) -> str:
+        columns = ", ".join(f"{f.name}: {ColumnType(f)}" for f in self.schema or ())
+        typed = f", schema=({columns})" if columns else ""
+        keyed = f", key_column={self.key_column!r}" if self.key_column else ""
+        overrides = {name: self.configs[name] for name in self.overrides if name in self.configs}
+        settings = f", config={overrides}" if overrides else ""
+        head = f"TopicDescription({self.name!r}, replication_factor={self.replication_factor}{typed}{keyed}{settings})"
+        return "\n".join([head, *(f"  {_partition_line(p)}" for p in self.partitions)])
+
+
+def _partition_line(p: PartitionDescription) -> str:
+    leader = "no leader" if p.leader < 0 else f"leader {p.leader} (epoch {p.leader_epoch})"
+    offsets = f"offsets {p.start_offset} to {p.end_offset}, {p.size} bytes" if not p.error else p.error
+    moving = f" (adding {p.adding}, removing {p.removing})" if p.adding or p.removing else ""
+    return f"partition {p.partition}: {leader}, replicas {p.replicas}{moving}, isr {p.isr}, {offsets}"
+
+
+@dataclass(frozen=True)
+class PartitionReassignment:
+    """A reassignment that is in progress. All attributes are lists of broker ids.
+
+    Attributes:
+        replicas: All current replicas.
+        adding: The replicas that are being added.
+        removing: The replicas that will be removed when the new ones are in sync.
+        isr: The in-sync replicas.
+    """
+
+    replicas: list[int]
+    adding: list[int]
+    removing: list[int]
+    isr: list[int]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class ConfigEntry:
+    """The effective value of a topic setting.
+
+    Attributes:
+        name: The dotted name.
+        value: The value as a string.
+        is_default: Whether the setting has its built-in default.
+        source: Where the value was set: `"topic"`, `"cluster"` or `"default"`.
+        doc: The description of the setting.
+    """
+
+    name: str
+    value: str
+    is_default: bool
+    source: str
+    doc: str = field(default="", repr=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class BrokerDescription:
+    """The state of a broker.
+
+    Attributes:
+        broker_id: The broker id.
+        host: The host that clients connect to.
+        port: The port that clients connect to.
+        node_id: The id of the Ray node.
+        alive: Whether the broker is online.
+        leads: The number of partitions that the broker leads.
+        replicas: The number of replicas on the broker.
+        zone: The availability zone of the node, or `""`.
+        state: `"online"` or `"offline"`, or else `"removing"`, `"draining"` or `"lost"` if it is out of service.
+    """
+
+    broker_id: int
+    host: str
+    port: int
+    node_id: str
+    alive: bool
+    leads: int
+    replicas: int
+    zone: str = ""
+    state: str = "online"
+
+
+@dataclass(frozen=True)
+class ClusterDescription:
+    """The state of the cluster, according to the metadata of one broker.
+
+    Attributes:
+        cluster_id: The cluster's unique id.
+        brokers: All brokers, including those that are offline.
+        coordinator: The `host:port` of the active coordinator, or `""` if it is unknown.
+        coordinator_epoch: A number that increases whenever a coordinator becomes active.
+        metadata_index: The broker's position in the metadata log.
+        topics: The number of topics.
+        partitions: The number of partitions, including those of internal topics.
+        without_leader: The partitions without an online leader, as sorted `topic-partition` strings.
+        under_replicated: The partitions with an out-of-sync replica, as sorted `topic-partition` strings.
+    """
+
+    cluster_id: str
+    brokers: list[BrokerDescription]
+    coordinator: str
+    coordinator_epoch: int
+    metadata_index: int
+    topics: int
+    partitions: int
+    without_leader: list[str]
+    under_replicated: list[str]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+    def __repr__(self) -> str:
+        head = (
+            f"ClusterDescription({self.cluster_id}, coordinator {self.coordinator or 'unknown'}, "
+            f"{self.topics} topics, {self.partitions} partitions, {len(self.without_leader)} without leader, "
+            f"{len(self.under_replicated)} under-replicated)"
+        )
+        lines = (
+            f"  broker {b.broker_id}: {b.host}:{b.port}, {'alive' if b.alive else 'dead'}, leads {b.leads} of "
+            f"{b.replicas} replicas"
+            for b in self.brokers
+        )
+        return "\n".join([head, *lines])
+
+
+@dataclass(frozen=True)
+class GroupSummary:
+    """An entry in the list of consumer groups.
+
+    Attributes:
+        group: The group id.
+        state: `"Stable"`, `"Empty"` if the group has no members, or `"Assigning"` or `"Reconciling"` during a
+            rebalance. The rebalance of a classic group has the states `"PreparingRebalance"` and
+            `"CompletingRebalance"`.
+        members: The number of members.
+        type: `"consumer"` for rayqueue's consumers and for Kafka clients with `group.protocol=consumer` (KIP-848),
+            `"classic"` for other Kafka clients, or `""` if the group has never had members.
+        protocol: The kind of the members, such as `"consumer"` or `"connect"`, or `""` if there never were any.
+    """
+
+    group: str
+    state: str
+    members: int
+    type: str = "consumer"
+    protocol: str = "consumer"
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class GroupMember:
+    """A member of a consumer group.
+
+    Attributes:
+        member_id: The member's unique id.
+        instance_id: The `group.instance.id` of a static member, or `""`.
+        client_id: The member's `client.id`.
+        host: The host that the member runs on.
+        epoch: The member epoch. It is behind the group epoch while the member has partitions to give up (KIP-848).
+            In a classic group, it is the generation.
+        topics: The topics that the member is subscribed to.
+        assignment: The partitions that the member may read now. A classic group shows none during a rebalance.
+        revoking: The partitions that the member has been asked to give up.
+        target: The partitions that the member will have after the rebalance.
+        heard_s: The time since the member's last heartbeat, in seconds.
+        behind_s: The time since the member was asked to give up partitions, in seconds, or 0.
+        ray_job_id: The Ray job in which the member runs, or `""` if it is unknown.
+        ray_actor_id: The Ray actor in which the member runs, or `""`.
+    """
+
+    member_id: str
+    instance_id: str
+    client_id: str
+    host: str
+    epoch: int
+    topics: list[str]
+    assignment: list[TopicPartition]
+    revoking: list[TopicPartition]
+    target: list[TopicPartition]
+    heard_s: float
+    behind_s: float
+    ray_job_id: str = ""
+    ray_actor_id: str = ""
+
+
+@dataclass(frozen=True)
+class GroupOffset:
+    """A consumer group's progress in one partition.
+
+    Attributes:
+        topic: The name of the topic.
+        partition: The partition number.
+        committed: The offset at which the group resumes, or `None` if it has not committed one.
+        start: The log start offset, or `None` if the leader did not respond.
+        end: The high watermark, or `None` if the leader did not respond.
+        member_id: The member that owns the partition, or `""`.
+        metadata: The string that was committed with the offset.
+        committed_ms: The time of the commit in milliseconds since the epoch, or 0.
+        error: The reason why the leader did not respond, or `""`.
+        lag_s: The age of the first record that counts as lag, in seconds. It is measured from the record's timestamp.
+            It is 0 without lag, and `None` if the leader did not respond.
+    """
+
+    topic: str
+    partition: int
+    committed: int | None
+    start: int | None
+    end: int | None
+    member_id: str
+    metadata: str = ""
+    committed_ms: int = 0
+    error: str = ""
+    lag_s: float | None = None
+
+    @property
+    def lag(self) -> int | None:
+        """The number of records from the committed offset to the end, or `None` if the leader is unavailable.
+
+        Without a committed offset, all records in the partition count. Records that retention deleted never count.
+        """
+        if self.start is None or self.end is None:
+            return None
+        return max(0, self.end - max(self.committed or 0, self.start))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return {**asdict(self), "lag": self.lag}
+
+
+@dataclass(frozen=True)
+class GroupDescription:
+    """The state of a consumer group.
+
+    Attributes:
+        group: The group id.
+        state: The same as `GroupSummary.state`.
+        epoch: The group epoch, which increases when the members or the partitions change. For a classic group, it is
+            the generation.
+        assignor: `"uniform"` or `"range"`, or the assignor that the members of a classic group have agreed on.
+        coordinator: The id of the broker whose group coordinator manages the group.
+        members: The current members.
+        offsets: One entry for every partition of the topics that the group subscribes to or has committed offsets in.
+        type: The same as `GroupSummary.type`.
+        protocol: The same as `GroupSummary.protocol`.
+    """
+
+    group: str
+    state: str
+    epoch: int
+    assignor: str
+    coordinator: int
+    members: list[GroupMember]
+    offsets: list[GroupOffset]
+    type: str = "consumer"
+    protocol: str = "consumer"
+
+    @property
+    def lag(self) -> int | None:
+        """The total lag of all partitions, or `None` if the lag of any partition is unknown."""
+        lags = [offset.lag for offset in self.offsets if offset.lag is not None]
+        return sum(lags) if len(lags) == len(self.offsets) else None
+
+    @property
+    def lag_s(self) -> float | None:
+        """The largest `lag_s` of all partitions, or `None` if that of any partition is unknown."""
+        ages = [offset.lag_s for offset in self.offsets if offset.lag_s is not None]
+        return max(ages, default=0.0) if len(ages) == len(self.offsets) else None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        members = [
+            {
+                **asdict(member),
+                "assignment": _names(member.assignment),
+                "revoking": _names(member.revoking),
+                "target": _names(member.target),
+            }
+            for member in self.members
+        ]
+        offsets = [offset.to_dict() for offset in self.offsets]
+        names = "group", "type", "protocol", "state", "epoch", "assignor", "coordinator", "lag", "lag_s"
+        head = {name: getattr(self, name) for name in names}
+        return {**head, "members": members, "offsets": offsets}
+
+    def __repr__(self) -> str:
+        head = f"GroupDescription({self.group!r}, {self.state}, epoch={self.epoch}, lag={self.lag})"
+        members = [
+            f"  {m.member_id} on {m.host}: {_format_partitions(m.assignment) or 'no partitions'}" for m in self.members
+        ]
+        return "\n".join([head, *members, *(f"  {_offset_line(offset)}" for offset in self.offsets)])
+
+
+@dataclass(frozen=True)
+class OffsetReset:
+    """One change in the result of `AdminClient.reset_group_offsets`.
+
+    Attributes:
+        topic: The name of the topic.
+        partition: The partition number.
+        before: The previous committed offset, or `None`.
+        after: The new committed offset.
+    """
+
+    topic: str
+    partition: int
+    before: int | None
+    after: int
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+def _names(partitions: list[TopicPartition]) -> list[str]:
+    return [f"{tp.topic}-{tp.partition}" for tp in partitions]
+
+
+def _format_partitions(partitions: list[TopicPartition]) -> str:
+    """Formats partitions as in "clicks 0-3,7; flights 1"."""
+    topics: dict[str, list[int]] = {}
+    for tp in sorted(partitions):
+        topics.setdefault(tp.topic, []).append(tp.partition)
+    return "; ".join(f"{topic} {number_spans(numbers)}" for topic, numbers in topics.items())
+
+
+def number_spans(numbers: list[int]) -> str:
+    """Formats sorted numbers as ranges, such as `0-3,7`."""
+    spans: list[list[int]] = []
+    for number in numbers:
+        if spans and number == spans[-1][1] + 1:
+            spans[-1][1] = number
+        else:
+            spans.append([number, number])
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)
+
+
+def _offset_line(offset: GroupOffset) -> str:
+    if offset.error:
+        return f"{offset.topic}-{offset.partition}: committed {offset.committed}; {offset.error}"
+    return f"{offset.topic}-{offset.partition}: committed {offset.committed} of {offset.end}, lag {offset.lag}"
+
+
+# Construction from responses
+
+
+def user_schema(topic: TopicInfo) -> pa.Schema | None:
+    """Returns the columns of a typed topic with opaque extension types, or `None` for an untyped topic."""
+    if not topic.typed:
+        return None
+    return pa.schema([declared_type(field).field for field in data_fields(deserialize_schema(topic.schema))])
+
+
+def _resolved_schema(topic: TopicInfo) -> pa.Schema | None:
+    """Returns the columns with their extension types. The type of Python objects is safe without values."""
+    if (schema := user_schema(topic)) is None:
+        return None
+    return pa.schema([resolve(ColumnType(f), pickled_values=True, pickled_metadata=False).field for f in schema])
+
+
+def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
+    """Combines a topic's metadata with the state of its logs."""
+    return TopicDescription(
+        name=topic.name,
+        topic_id=topic.topic_id.hex(),
+        partitions=[describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
+        schema=_resolved_schema(topic),
+        key_column=topic.key_column or None,
+        configs=dict(sorted(topic.configs.items())),
+        overrides=sorted(topic.overrides),
+    )
+
+
+def describe_partition(info: PartitionInfo, log: LogDescription | str) -> PartitionDescription:
+    """Combines a partition's metadata with its leader's log, or with the reason why the leader did not respond."""
+    description = PartitionDescription(
+        partition=info.partition,
+        leader=info.leader,
+        leader_epoch=info.leader_epoch,
+        replicas=list(info.replicas),
+        isr=list(info.isr),
+        endpoint=format_address(info.host, info.port) if info.port else "",
+        adding=list(info.adding),
+        removing=list(info.removing),
+        elr=list(info.elr),
+        unclean_epoch=info.unclean_epoch,
+        suspect=list(info.suspect),
+    )
+    if isinstance(log, str):
+        return replace(description, error=log)
+    return replace(
+        description,
+        start_offset=log.log_start,
+        end_offset=log.high_watermark,
+        size=log.size,
+        segments=log.segments,
+        path=log.path,
+    )
+
+
+def describe_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a topic, sorted by dotted name."""
+    entries = {}
+    for name, value in sorted(topic.configs.items()):
+        setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
+        if name in topic.overrides:
+            source = "topic"
+        # The default of `min.insync.replicas` depends on the replication factor.
+        elif setting is None or value == to_text(setting.default) or name == "min.insync.replicas":
+            source = "default"
+        else:
+            source = "cluster"
+        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc if setting else "")
+    return entries
+
+
+def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
+    """Summarizes the metadata of all topics."""
+    partitions = [(topic.name, info) for topic in metadata.topics for info in topic.partitions]
+    brokers = [
+        BrokerDescription(
+            broker_id=broker.broker_id,
+            host=broker.host,
+            port=broker.port,
+            node_id=broker.node_id,
+            alive=broker.alive,
+            leads=sum(info.leader == broker.broker_id for _, info in partitions),
+            replicas=sum(broker.broker_id in info.replicas for _, info in partitions),
+            zone=broker.zone,
+            state=broker.drain.value if broker.drain else "online" if broker.alive else "offline",
+        )
+        for broker in sorted(metadata.brokers, key=lambda b: b.broker_id)
+    ]
+    host, port = metadata.coordinator_host, metadata.coordinator_port
+    return ClusterDescription(
+        cluster_id=metadata.cluster_id,
+        brokers=brokers,
+        coordinator=format_address(host, port) if port else "",
+        coordinator_epoch=metadata.coordinator_epoch,
+        metadata_index=metadata.index,
+        topics=len(metadata.topics),
+        partitions=len(partitions),
+        without_leader=sorted(f"{name}-{info.partition}" for name, info in partitions if not info.leader_online),
+        under_replicated=sorted(f"{name}-{i.partition}" for name, i in partitions if i.under_replicated),
+    )
+
+
+def group_topics(
+    group: DescribeGroupResponse, by_name: Mapping[str, TopicInfo], by_id: Mapping[bytes, TopicInfo]
+) -> list[TopicInfo]:
+    """Returns the topics that a group subscribes to or has committed offsets in, sorted by name."""
+    names = {name for member in group.members for name in member.topics}
+    names.update(topic.topic for member in group.members for topic in member.assigned + member.revoking)
+    names.update(by_id[offset.topic_id].name for offset in group.offsets if offset.topic_id in by_id)
+    return [by_name[name] for name in sorted(names) if name in by_name]
+
+
+def first_unconsumed(
+    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs
+) -> dict[tuple[str, int], RecordKey]:
+    """Returns the first offset that counts as lag, for each partition in which the group has lag."""
+    committed = {(c.topic_id, c.partition): c.offset for c in group.offsets}
+    found = {}
+    for topic in topics:
+        for info in topic.partitions:
+            if not isinstance(log := logs[topic.name, info.partition], str):
+                offset = max(committed.get((topic.topic_id, info.partition), NO_OFFSET), log.log_start)
+                if offset < log.high_watermark:
+                    found[topic.name, info.partition] = topic.topic_id, info.partition, offset
+    return found
+
+
+def describe_group(
+    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs, timestamps: Timestamps, now_ms: int
+) -> GroupDescription:
+    """Combines a coordinator's description of a group with the state of all partitions of `topics`.
+
+    Args:
+        group: The coordinator's description.
+        topics: The result of `group_topics`.
+        logs: The logs of these topics.
+        timestamps: The timestamps for the result of `first_unconsumed`, as far as they are known.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
+    committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset != NO_OFFSET}
+    owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
+    unconsumed = first_unconsumed(group, topics, logs)
+    offsets = []
+    for topic in topics:
+        for info in topic.partitions:
+            key = topic.name, info.partition
+            commit, log, owner = committed.get((topic.topic_id, info.partition)), logs[key], owners.get(key, "")
+            offset, metadata, at_ms = (commit.offset, commit.metadata, commit.commit_ms) if commit else (None, "", 0)
+            if isinstance(log, str):
+                offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log))
+                continue
+            timestamp = timestamps.get(unconsumed[key]) if key in unconsumed else -1
+            lag_s = None if timestamp is None else 0.0 if timestamp < 0 else max(0, now_ms - timestamp) / 1000
+            start, end = log.log_start, log.high_watermark
+            offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s))
+    members = [_describe_member(member) for member in group.members]
+    return GroupDescription(
+        group.group_id,
+        group.state,
+        group.group_epoch,
+        group.assignor,
+        group.coordinator,
+        members,
+        offsets,
+        group.group_type,
+        group.protocol_type,
+    )
+
+
+def _describe_member(member: MemberDescription) -> GroupMember:
+    def partitions(topics: list[AssignedTopic]) -> list[TopicPartition]:
+        return [TopicPartition(*key) for key in sorted(assigned_partitions(topics))]
+
+    return GroupMember(
+        member_id=member.member_id,
+        instance_id=member.instance_id,
+        client_id=member.client_id,
+        host=member.host,
+        epoch=member.member_epoch,
+        topics=member.topics,
+        assignment=partitions(member.assigned),
+        revoking=partitions(member.revoking),
+        target=partitions(member.target),
+        heard_s=member.since_heartbeat_ms / 1000,
+        behind_s=member.revoking_ms / 1000,
+        ray_job_id=member.ray_process.job_id,
+        ray_actor_id=member.ray_process.actor_id,
+    )

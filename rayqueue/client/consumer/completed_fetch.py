@@ -1,0 +1,406 @@
+"""Batches that a consumer has fetched, and their decoding into messages and Arrow record batches.
+
+A `CompletedFetch` holds batches exactly as the log stores them. The consumer decodes about a megabyte at a time into
+`DecodedBatches`, and converts a column to Python values only when the first message needs it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import chain, repeat
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.consumer.message import LazyMessage, Message
+from rayqueue.client.values.decoding import to_python
+from rayqueue.client.values.serialization import decode_numpy
+from rayqueue.client.values.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
+from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
+from rayqueue.format.batch_header import (
+    CONTROL_BATCH,
+    ENTRY_FIELDS,
+    ENTRY_SIZE,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    count_valid_entries,
+)
+from rayqueue.format.batches import (
+    check_crc,
+    decode,
+    message_size,
+    offsets_of,
+    read_records,
+    unpack_entries,
+)
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.small_batches import Records
+from rayqueue.net.framing import Buffer
+from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
+
+# The positions of fields in an index entry, as `ENTRY_FIELDS` unpacks it.
+_BASE_OFFSET, _LAST_OFFSET, _POSITION, _LEADER_EPOCH, _ATTRIBUTES = 0, 1, 2, 10, 13
+_last_offset = itemgetter(_LAST_OFFSET)
+# Batches are decoded together only if they agree in these attributes and in their leader epoch.
+_KIND_ATTRIBUTES = CONTROL_BATCH | LOG_APPEND_TIME | SPARSE_BATCH
+
+Deserializer = Callable[[bytes], Any]
+
+
+class Deserializers(NamedTuple):
+    """The functions of `key.deserializer` and `value.deserializer`. None keeps the bytes."""
+
+    key: Deserializer | None
+    value: Deserializer | None
+
+
+def resolve_deserializer(setting: Any, name: str) -> Deserializer | None:
+    """Returns the function for the value of a deserializer setting, or raises `ConfigError`."""
+    if setting == "json":
+        return msgspec.json.decode
+    if setting == "utf-8":
+        return bytes.decode
+    if setting == "numpy":
+        return decode_numpy
+    if setting is None or callable(setting):
+        return setting
+    raise ConfigError(f"{name} must be 'json', 'utf-8', 'numpy' or a function, not {setting!r}.")
+
+
+class CompletedFetch:
+    """Consecutive stored batches of one partition.
+
+    Args:
+        data: The Arrow IPC messages, from a response or from a mapped segment.
+        entries: Their index entries.
+        size: Their size after decompression, in bytes.
+        check_crcs: Whether to verify the checksums.
+        is_mapped: Whether `data` is in a mapped segment, whose index entries were verified when they were read.
+
+    Attributes:
+        base_offset: The first offset of the first batch.
+        next_offset: The offset after the last batch.
+        stored_size: The size of `data`, in bytes.
+
+    Raises:
+        CorruptRecord: An index entry is corrupt.
+    """
+
+    def __init__(self, data: Buffer, entries: bytes, size: int, check_crcs: bool, is_mapped: bool = False) -> None:
+        valid = count_valid_entries(entries) if check_crcs and not is_mapped else len(entries) // ENTRY_SIZE
+        if valid * ENTRY_SIZE != len(entries):
+            raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
+        self._data = data
+        self._entries = entries
+        self._fields = list(ENTRY_FIELDS.iter_unpack(entries))
+        self._check_crcs = check_crcs
+        self._verified = [not check_crcs] * len(self._fields)
+        self._decoded: DecodedBatches | None = None
+        self.base_offset: int = self._fields[0][_BASE_OFFSET]
+        self.next_offset: int = self._fields[-1][_LAST_OFFSET] + 1
+        self.size = size
+        self.stored_size = len(data)
+        self.is_mapped = is_mapped
+
+    def offset_after_batch(self, offset: int) -> int:
+        """Returns the offset after the batch that contains `offset`."""
+        return self._fields[bisect_left(self._fields, offset, key=_last_offset)][_LAST_OFFSET] + 1
+
+    def verify_ahead(self) -> None:
+        """Verifies the checksums from the first batch on, so that `decode` need not. Another thread may call this."""
+        for index in range(len(self._fields)):
+            if self._find_corruption(index) is not None:
+                return  # `decode` raises the error when it reaches the batch.
+
+    def _find_corruption(self, index: int) -> CorruptRecord | None:
+        if not self._verified[index]:
+            entry = self._fields[index]
+            try:
+                check_crc(pa.py_buffer(self._data), entry[_POSITION] - self._fields[0][_POSITION], entry)
+            except CorruptRecord as error:
+                return error
+            self._verified[index] = True
+        return None
+
+    def decode(
+        self,
+        offset: int,
+        layout: TopicLayout,
+        partition: int,
+        max_bytes: int,
+        columns: tuple[str, ...] | None,
+        deserializers: Deserializers | None,
+    ) -> DecodedBatches:
+        """Decodes the batch that contains `offset`, and the following ones up to about `max_bytes`.
+
+        The result ends before a corrupt batch, so that the records before it are returned first.
+
+        Args:
+            offset: An offset in this fetch.
+            layout: The topic's columns.
+            partition: The partition number.
+            max_bytes: The stored size at which to stop.
+            columns: The stored columns to decode, or None for all.
+            deserializers: The deserializers if the caller wants messages, or None if it wants Arrow data.
+
+        Raises:
+            CorruptRecord: The batch that contains `offset` is corrupt.
+        """
+        cached = self._decoded
+        if (
+            cached is not None
+            and cached.base_offset <= offset < cached.next_offset
+            and (cached.columns, cached.deserializers) == (columns, deserializers)
+        ):
+            return cached
+
+        fields = self._fields
+        first = 0 if offset <= self.base_offset else bisect_left(fields, offset, key=_last_offset)
+        entry, end = fields[first], first + 1
+        kind, limit = entry[_ATTRIBUTES] & _KIND_ATTRIBUTES, entry[_POSITION] + max_bytes
+        while (
+            end < len(fields)
+            and fields[end][_POSITION] < limit
+            and fields[end][_ATTRIBUTES] & _KIND_ATTRIBUTES == kind
+            and fields[end][_LEADER_EPOCH] == entry[_LEADER_EPOCH]
+        ):
+            end += 1
+
+        decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
+        if kind & CONTROL_BATCH:
+            decoded.next_offset = fields[end - 1][_LAST_OFFSET] + 1
+        elif not (deserializers and layout.has_default_schema and self._read_small_batches(decoded, first, end)):
+            self._read_arrow_batches(decoded, first, end, sparse=bool(kind & SPARSE_BATCH))
+        self._decoded = decoded
+        return decoded
+
+    def _read_small_batches(self, decoded: DecodedBatches, first: int, end: int) -> bool:
+        """Copies the records out of small batches, which is faster than Arrow. Returns whether there were any."""
+        origin = self._fields[0][_POSITION]
+        parts: list[Records] = []
+        for entry in self._fields[first:end]:
+            try:
+                records = read_records(self._data, entry[_POSITION] - origin, entry, self._check_crcs)
+            except CorruptRecord:
+                if not parts:
+                    raise
+                break
+            if records is None:
+                break
+            parts.append(records)
+            decoded.next_offset = entry[_LAST_OFFSET] + 1
+        if not parts:
+            return False
+        decoded.offsets = range(decoded.base_offset, decoded.next_offset)
+        decoded.raw_keys, decoded.raw_values, headers, decoded.timestamps = (
+            parts[0] if len(parts) == 1 else _concatenate(parts)
+        )
+        decoded.raw_headers = headers or [None] * len(decoded.offsets)
+        return True
+
+    def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
+        columns = decoded.columns
+        if sparse and columns is not None:
+            columns = (*columns, decoded.layout.metadata_columns.offset)
+        origin, entries = self._fields[0][_POSITION], unpack_entries(self._entries)
+
+        def read(start: int, stop: int) -> list[pa.RecordBatch]:
+            data = pa.py_buffer(self._data)[self._fields[start][_POSITION] - origin :]
+            if self.is_mapped and decoded.deserializers is not None:
+                # An idle application still holds its last message, which must not keep a deleted segment on the disk.
+                size = self._fields[stop][_POSITION] - self._fields[start][_POSITION] if stop < len(entries) else None
+                data = _copy(memoryview(data)[:size])
+            return decode(data, entries[start:stop], decoded.layout.log_schema, columns, check_crc=False)
+
+        # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
+        for index in reversed(range(first, end)):
+            if (corruption := self._find_corruption(index)) is not None:
+                if index == first:
+                    raise corruption
+                end = index
+        try:
+            batches = read(first, end)
+        except CorruptRecord as error:
+            end = bisect_left(self._fields, error.offset or 0, key=_last_offset)
+            if end <= first:
+                raise
+            batches = read(first, end)
+        fields = self._fields[first:end]
+        decoded.next_offset = fields[-1][_LAST_OFFSET] + 1
+        decoded.size = sum(message_size(self._data, entry[_POSITION] - origin, entry) for entry in fields)
+        if sparse:
+            decoded.offsets = np.concatenate([offsets_of(batch) for batch in batches])
+            decoded.batches = [batch.select(range(batch.num_columns - 1)) for batch in batches if batch.num_rows]
+        else:
+            decoded.offsets = range(decoded.base_offset, decoded.next_offset)
+            decoded.batches = batches
+
+
+def _copy(data: memoryview) -> pa.Buffer:
+    copy = pa.allocate_buffer(len(data))
+    memoryview(copy).cast("B")[:] = data.cast("B")
+    return copy
+
+
+def _concatenate(parts: list[Records]) -> Records:
+    return Records(
+        [key for part in parts for key in part.keys],
+        [value for part in parts for value in part.values],
+        [pairs for part in parts for pairs in part.headers or [[] for _ in part.values]],
+        [time for part in parts for time in part.times],
+    )
+
+
+class DecodedBatches:
+    """The records of consecutive batches with one leader epoch and one timestamp type.
+
+    Every `Message` refers to one of these objects and to a row in it.
+
+    Attributes:
+        base_offset: The first offset of the first batch.
+        next_offset: The offset after the last batch.
+        offsets: The offset of each row. It is a range, or an array if compaction has removed records.
+        batches: The record batches, which share memory with the fetch. Small batches fill the `raw_*` lists instead.
+        size: The size of the record batches in bytes.
+    """
+
+    def __init__(
+        self,
+        layout: TopicLayout,
+        partition: int,
+        first_entry: Sequence[int],
+        columns: tuple[str, ...] | None,
+        deserializers: Deserializers | None,
+    ) -> None:
+        self.layout = layout
+        self.partition = partition
+        self.columns = columns
+        self.deserializers = deserializers
+        self.base_offset = self.next_offset = first_entry[_BASE_OFFSET]
+        self.leader_epoch = first_entry[_LEADER_EPOCH]
+        is_append_time = first_entry[_ATTRIBUTES] & LOG_APPEND_TIME
+        self.timestamp_type = TIMESTAMP_LOG_APPEND_TIME if is_append_time else TIMESTAMP_CREATE_TIME
+        self.offsets: Any = range(0)
+        self.batches: list[pa.RecordBatch] = []
+        self.size = 0
+
+    def rows(self, start: int, stop: int) -> PartitionRows:
+        """Returns the rows from `start` up to but excluding `stop`, for a table."""
+        batches = list(self.batches)
+        if start or stop < len(self.offsets):
+            batches = pa.Table.from_batches(batches).slice(start, stop - start).to_batches()
+        return PartitionRows(self.layout, self.partition, self.timestamp_type, batches, self.offsets[start:stop])
+
+    def messages(self, start: int, stop: int) -> Iterator[Message]:
+        """Returns the rows from `start` up to but excluding `stop`. C code creates each message when it is needed."""
+        rows = range(start, stop)
+        if self.layout.typed or self.deserializers != (None, None):
+            return map(LazyMessage, repeat(self), rows)
+        return map(Message, repeat(self), rows, self.raw_keys[start:stop], self.raw_values[start:stop])
+
+    # The columns as Python values
+
+    @cached_property
+    def raw_keys(self) -> list[Any]:
+        return self._column("key")
+
+    @cached_property
+    def raw_values(self) -> list[Any]:
+        return self._column("value")
+
+    @cached_property
+    def raw_headers(self) -> list[Any]:
+        return [None] * len(self.offsets) if self.layout.typed else self._column("headers")
+
+    @cached_property
+    def timestamps(self) -> Sequence[int]:
+        name = self.layout.metadata_columns.timestamp
+        return [time for batch in self.batches for time in batch.column(name).view(pa.int64()).to_pylist()]
+
+    @cached_property
+    def keys(self) -> Any:
+        """The deserialized keys, or the key column of a typed topic."""
+        layout = self.layout
+        if layout.typed:
+            if not layout.key_column:
+                return [None] * len(self.offsets)
+            kind = layout.types[layout.key_column]
+            return [key for batch in self.batches for key in to_python(batch.column(layout.key_column), kind)]
+        return self._deserialized(self.raw_keys, "key")
+
+    @cached_property
+    def values(self) -> Any:
+        """The deserialized values, or a dict for each row of a typed topic."""
+        if not self.layout.typed:
+            return self._deserialized(self.raw_values, "value")
+        table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
+        types = self.layout.types
+        # Python objects are unpickled only when their message is accessed.
+        if not any(kind.has_pickles for kind in types.values()):
+            with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
+                columns = [
+                    list(chain.from_iterable(to_python(chunk, kind) for chunk in table.column(name).chunks))
+                    for name, kind in types.items()
+                ]
+                return list(map(dict, map(zip, repeat(list(types)), zip(*columns, strict=True))))
+        return _LazyColumn(partial(_convert_row, table, types), self._name, self.offsets)
+
+    @property
+    def _name(self) -> str:
+        return f"{self.layout.topic}-{self.partition}"
+
+    def _column(self, name: str) -> list[Any]:
+        values: list[Any] = []
+        for batch in self.batches:
+            column = batch.column(name)
+            values += [None] * len(column) if column.null_count == len(column) else column.to_pylist()
+        return values
+
+    def _deserialized(self, raw: list[bytes | None], name: str) -> Any:
+        deserializer = getattr(self.deserializers, name)
+        if deserializer is None:
+            return raw
+        return _LazyColumn(partial(_deserialize, deserializer, name, raw), self._name, self.offsets)
+
+
+class _LazyColumn(dict[int, Any]):
+    """Converts the value of each row on first access, so that a failure affects only its own record."""
+
+    def __init__(self, convert: Callable[[int], Any], partition_name: str, offsets: Sequence[int]) -> None:
+        self._convert = convert
+        self._partition_name = partition_name
+        self._offsets = offsets
+
+    def __missing__(self, row: int) -> Any:
+        try:
+            value = self[row] = self._convert(row)
+        except SerializationError as error:
+            place = f"{self._partition_name} at offset {self._offsets[row]}"
+            raise SerializationError(f"Cannot read the record in {place}. {error}") from error.__cause__
+        return value
+
+
+def _deserialize(deserializer: Deserializer, name: str, raw: list[bytes | None], row: int) -> Any:
+    data = raw[row]
+    try:
+        return None if data is None else deserializer(data)
+    except Exception as error:
+        raise SerializationError(f"The {name} deserializer failed on {len(data or b'')} bytes: {error}") from error
+
+
+def _convert_row(table: pa.Table, types: dict[str, ColumnType], row: int) -> dict[str, Any]:
+    values = {}
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        try:
+            (values[name],) = to_python(column.slice(row, 1).combine_chunks(), types[name])
+        except CONVERSION_ERRORS as error:
+            raise SerializationError(
+                f"Column {name!r} ({types[name]}) has no Python value ({error}). Use consume_arrow() to read it."
+            ) from error
+    return values

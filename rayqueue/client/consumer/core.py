@@ -1,0 +1,1083 @@
+"""The consumer without I/O: subscriptions, rebalances, positions and commits.
+
+`rayqueue.Consumer` and `rayqueue.aio.Consumer` add only the waiting and the user's callbacks. The coroutines in this
+module run on the scheduler. The docstring of each other method states where it may run.
+
+The assignment changes only while the application is inside a call such as `poll`, so that it never loses a partition
+whose records it is still processing. The caller takes each change from `next_rebalance`, runs the user's callback, and
+then calls `finish_rebalance`. None of these steps waits for the network, so `poll` keeps to its timeout:
+
+    assigned  the partitions are added, the callback runs, and their committed offsets are fetched
+    revoked   the partitions stop, the callback runs, the offsets are committed, and the group is informed
+    lost      the partitions are dropped without a commit, and the callback runs
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import pyarrow as pa
+
+from rayqueue.client.arguments import (
+    PartitionMap,
+    as_int64,
+    check_text,
+    column_names,
+    partition_key,
+    positive_int,
+    requested_offset,
+    timestamp_ms,
+    topic_partition,
+    topic_partitions,
+)
+from rayqueue.client.consumer.commits import CommitManager
+from rayqueue.client.consumer.fetcher import Fetcher
+from rayqueue.client.consumer.membership import GroupMembership
+from rayqueue.client.consumer.message import Message, topic_id_of
+from rayqueue.client.consumer.subscription_state import (
+    COMMITTED,
+    PartitionKey,
+    Subscription,
+    SubscriptionState,
+    TopicPartitionState,
+)
+from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
+from rayqueue.client.network.client import copy_error
+from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
+from rayqueue.client.network.scheduler import Future, Operation
+from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, select_fields, to_dataframe
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import (
+    ClientClosed,
+    ConfigError,
+    PartitionNotOwned,
+    RayQueueError,
+    UnknownTopicOrPartition,
+    Wakeup,
+)
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.types import OFFSET_END, OffsetAndTimestamp, TopicPartition, Watermarks
+
+log = logging.getLogger("rayqueue.consumer")
+
+T = TypeVar("T")
+CallbackName = Literal["on_assign", "on_revoke", "on_lost"]
+RebalanceCallback = Callable[[Any, list[TopicPartition]], Any]
+
+# A coordinator deletes old offsets of a group without members, so unchanged offsets are committed again this often.
+COMMIT_REFRESH_S = 600.0
+COMMIT_WARNING_INTERVAL_S = 30.0
+ABANDONED_CLOSE_TIMEOUT_S = 3.0
+
+
+@dataclass(eq=False)
+class Rebalance:
+    """A change of the assignment that the user's callback must see.
+
+    Attributes:
+        started: Whether the caller has begun to run the callback. A callback never runs twice for one change.
+    """
+
+    callback: CallbackName
+    states: list[TopicPartitionState]
+    started: bool = False
+
+    @property
+    def partitions(self) -> list[TopicPartition]:
+        return [TopicPartition(*key) for key in sorted(state.key for state in self.states)]
+
+
+class Commit(NamedTuple):
+    """The user's request to commit, as of the time of the call.
+
+    Attributes:
+        offsets: The topic name and the offset of each partition. A topic id is empty if it must be looked up.
+        epoch: The member epoch in which the offsets were read, or None for a consumer that is not a member.
+        result: The value of `SubscriptionState.returned`.
+    """
+
+    offsets: list[tuple[str, CommittedOffset]]
+    epoch: int | None
+    result: object
+
+
+class ConsumerCore:
+    """The state and the operations of one consumer.
+
+    Args:
+        metadata: The client's metadata cache.
+        config: The consumer's settings.
+        notify: Wakes the caller that waits for records. It must be safe in any thread and in signal handlers.
+        run_in_background: Runs a function on another thread, for `Fetcher`.
+        watermarks_only: Whether to follow the high watermarks without fetching records.
+
+    Attributes:
+        needs_attention: Whether a poll must call `next_rebalance` before it takes records.
+        closing: Whether `close` was called. No poll returns records after that.
+        undelivered: The first offsets of a result that did not reach the application, until they have been restored.
+        deferred_subscription: A subscription from the constructor of an asyncio consumer, which cannot wait for it.
+    """
+
+    def __init__(
+        self,
+        metadata: ClusterMetadata,
+        config: ConsumerConfig,
+        notify: Callable[[], None],
+        run_in_background: Callable[[Callable[[], None]], None] | None = None,
+        watermarks_only: bool = False,
+    ) -> None:
+        self.config = config
+        self.metadata = metadata
+        self.scheduler = metadata.scheduler
+        self.subscriptions = SubscriptionState(config.allow_pickle)
+        self.fetcher = Fetcher(
+            metadata,
+            config,
+            self.subscriptions,
+            self._on_progress,
+            self._request_attention,
+            run_in_background,
+            watermarks_only,
+        )
+        self.membership: GroupMembership | None = None
+        self._commits: CommitManager | None = None
+        if config.group_id is not None:
+            self.membership = GroupMembership(metadata, config, self._request_attention, self._describe_lag)
+            self._commits = CommitManager(metadata, self.membership)
+
+        self.needs_attention = True
+        self.closing = False
+        self.undelivered: dict[TopicPartitionState, int] = {}
+        self.deferred_subscription: Subscription | None = None
+        self._subscribing: Future[None] | None = None
+        self._notify = notify
+        self._has_started = False
+        self._wakeup_requested = False
+        self._progress: Future[None] | None = None
+        self._rebalances: list[Rebalance] = []
+        self._missing_topics: set[str] = set()
+
+        self._ends: dict[GroupPartition, int] | None = None
+        self._ends_token: object = None
+        self._auto_commit_started = False
+        self._commit_warned_at = -math.inf
+        self._previous_commit_queued: Future[None] | None = None
+
+        metadata.add_listener(self._on_metadata)
+        self.scheduler.on_recovery(self._recover)
+
+    @property
+    def is_member(self) -> bool:
+        """Whether the group manages the assignment. Any thread may read this property."""
+        return self.membership is not None and self.membership.subscribed
+
+    def describe(self) -> str:
+        """Returns the state in words, for `repr`. Any thread may call this method."""
+        if self.closing:
+            return "closed"
+        group = "" if self.membership is None else f", {self.membership.describe()}"
+        return f"{len(self.subscriptions.assignment)} partitions{group}"
+
+    def metrics(self) -> Metrics:
+        """Returns the result of `Consumer.metrics`. Any thread may call this method."""
+        states = list(self.subscriptions.assignment.values())
+        known = [(state, at) for state in states if (at := state.position) is not None and state.high_watermark >= 0]
+        commits = CommitCounters() if self._commits is None else self._commits.counters
+        return {
+            "records-consumed-total": self.fetcher.taken_records - self.fetcher.prepared_count,
+            "bytes-consumed-total": self.fetcher.taken_bytes,
+            "records-lag-max": max((max(0, state.high_watermark - at) for state, at in known), default=None),
+            "records-lead-min": min((max(0, at - state.log_start) for state, at in known), default=None),
+            "assigned-partitions": len(states),
+            "rebalance-total": 0 if self.membership is None else self.membership.rebalances,
+            "commit-total": commits.commits,
+            **latency_metrics("commit-latency", commits.latency_sum_s, commits.latency_max_s, commits.commits),
+            "connection-count": len(self.metadata.network.connections),
+        }
+
+    def check_open(self) -> None:
+        """Raises `ClientClosed` once `close` has been called. Any thread may call this method."""
+        if self.closing:
+            raise ClientClosed("The consumer is closed. Create a new one.")
+
+    def _request_attention(self) -> None:
+        self.needs_attention = True
+        self._on_progress()
+
+    def _on_progress(self) -> None:
+        """Wakes the caller that waits for records, and the operations that wait for a position."""
+        progress, self._progress = self._progress, None
+        if progress is not None:
+            self.scheduler.call_soon(partial(progress.set_result, None))
+        self._notify()
+
+    async def within(self, timeout: float | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+        """Runs an operation within `timeout` seconds, or within `request.timeout.ms` if that is None."""
+
+        async def operation() -> T:
+            await self.start_deferred_subscription(None)
+            return await method(*arguments)
+
+        return await self.metadata.with_default_timeout(operation(), timeout)
+
+    # Subscribing and assigning
+
+    async def look_up_topics(self, names: list[str], everything: bool = False) -> None:
+        """Refreshes the metadata for a new subscription or assignment.
+
+        If no broker responds and all topics are cached, the cache is used. Polls then wait for the cluster as usual.
+
+        Raises:
+            UnknownTopicOrPartition: One of the topics does not exist.
+        """
+        metadata = self.metadata
+
+        async def refresh() -> None:
+            await metadata.refresh(None if everything else names)
+            for name in names:
+                await metadata.topic(name, refresh=name not in metadata.topics, auto_create=True)
+
+        are_cached = not everything and all(name in metadata.topics for name in names)
+        try:
+            await metadata.with_default_timeout(refresh(), SLOW_RESPONSE_S if are_cached else None)
+        except RayQueueError as error:
+            if not (are_cached and error.retriable):
+                raise
+            metadata.request_update()
+
+    async def subscribe(self, subscription: Subscription) -> None:
+        """Starts a subscription after `look_up_topics`. Unless the consumer is a member, it must have no partitions."""
+        self.subscriptions.subscription, self.deferred_subscription = subscription, None
+        self._start(subscription.needed_metadata())
+        if self.membership is not None:
+            self._update_membership(subscription)
+            return
+        partitions = subscription.partitions(self.metadata.topics)
+        added = [self._add(topic, key[1], self.config.auto_offset_reset) for key, topic in partitions.items()]
+        self._queue_rebalance("on_assign", added)
+        await self._resolve_resets(added)
+
+    async def start_deferred_subscription(self, timeout: float | None) -> bool:
+        """Starts `deferred_subscription`, and returns whether that has completed within `timeout` seconds."""
+
+        async def subscribe(subscription: Subscription) -> None:
+            await self.look_up_topics(subscription.names, everything=bool(subscription.patterns))
+            if self.deferred_subscription is subscription:
+                await self.subscribe(subscription)
+
+        if self.deferred_subscription is None:
+            return True
+        task = self._subscribing = self._subscribing or self.scheduler.start(subscribe(self.deferred_subscription))
+        if await self.scheduler.wait(task, timeout):
+            self._subscribing = None
+            task.result()
+        return task.done
+
+    async def check_assignable(self, partitions: list[TopicPartition]) -> None:
+        """Raises `UnknownTopicOrPartition` unless all partitions exist."""
+        await self.look_up_topics(list(dict.fromkeys(partition.topic for partition in partitions)))
+        self._topics_of(partitions)
+
+    def _topics_of(self, partitions: list[TopicPartition]) -> list[TopicInfo]:
+        topics = []
+        for partition in partitions:
+            topic = self.metadata.topics.get(partition.topic)
+            if topic is None:
+                raise _deleted(partition.topic)
+            if not 0 <= partition.partition < len(topic.partitions):
+                raise unknown_partition(topic, partition.partition)
+            topics.append(topic)
+        return topics
+
+    async def assign(self, partitions: list[TopicPartition]) -> None:
+        """Replaces a manual assignment after `check_assignable`. The consumer must have no subscription."""
+        assignment = self.subscriptions.assignment
+        wanted = dict(zip(partitions, self._topics_of(partitions), strict=True))
+        kept = {(partition.topic, partition.partition, topic.topic_id) for partition, topic in wanted.items()}
+        self._release([state for state in assignment.values() if (*state.key, state.topic_id) not in kept])
+        self._start(list({partition.topic for partition in partitions}))
+        default = self.config.auto_offset_reset if self.membership is None else COMMITTED
+        for partition in partitions:
+            start = requested_offset(partition)
+            if (state := assignment.get((partition.topic, partition.partition))) is None:
+                self._add(wanted[partition], partition.partition, default if start is None else start)
+            elif start is not None:
+                self._move(state, start)
+        self._fetch_start_offsets(assignment.values())
+        await self._resolve_resets(assignment.values())
+        await self._flush_commits()
+
+    async def unassign(self, partitions: list[TopicPartition]) -> None:
+        """Stops reading some manually assigned partitions."""
+        states = self.subscriptions.select(partitions)
+        if self.is_member and states:
+            raise ConfigError(
+                "A group member cannot unassign individual partitions. Pause them, or unsubscribe from the topic."
+            )
+        self._release(list(dict.fromkeys(states)))
+        await self._flush_commits()
+
+    async def revoke_all(self) -> None:
+        """Queues the callbacks for giving up all partitions. The caller runs them and then calls `unsubscribe`."""
+        self.deferred_subscription = None
+        if self.subscriptions.subscription is None:
+            return
+        self._rebalances = [one for one in self._rebalances if one.started or one.callback != "on_assign"]
+        if self.membership is not None:
+            self._lose(self._states_of(self.membership.take_lost()))
+        self._revoke(self.subscriptions.assignment.values())
+
+    async def unsubscribe(self, commit: bool = True) -> None:
+        """Gives up all partitions, waits for the pending commits, and leaves the group."""
+        self._rebalances.clear()
+        self._release(list(self.subscriptions.assignment.values()), commit)
+        self.subscriptions.subscription = None
+        self.metadata.track([])
+        if self.membership is not None and self.membership.subscribed:
+            # The member must leave even if the caller stops waiting.
+            await self.scheduler.spawn(self._leave(self.membership))
+        await self._flush_commits()
+
+    async def _leave(self, membership: GroupMembership) -> None:
+        await self._flush_commits()
+        if self.subscriptions.subscription is None:
+            membership.release(list(membership.owned))
+            await membership.leave()
+
+    def _start(self, tracked_topics: list[str] | None) -> None:
+        self._has_started = True
+        self.metadata.track(tracked_topics)
+        if self.membership is not None and self.config.enable_auto_commit and not self._auto_commit_started:
+            self._auto_commit_started = True
+            self.scheduler.spawn(self._commit_periodically())
+
+    def _add(self, topic: TopicInfo, partition: int, start: int | str) -> TopicPartitionState:
+        state = self.subscriptions.add(topic, partition)
+        if self._ends is not None:
+            state.end = self._ends.get(state.group_partition, 0)
+        self.fetcher.seek(state, start)
+        return state
+
+    def _remove(self, states: list[TopicPartitionState]) -> None:
+        for state in states:
+            self.fetcher.remove(state)
+        self.subscriptions.remove(states)
+        self._on_progress()
+
+    # Rebalances
+
+    def _on_metadata(self) -> None:
+        subscription = self.subscriptions.subscription
+        if subscription is not None and self.is_member:
+            self._update_membership(subscription)
+        if self.metadata.error is not None or self._outdated_states() or self._missing_partitions():
+            self._request_attention()
+
+    def _update_membership(self, subscription: Subscription) -> None:
+        assert self.membership is not None
+        topics = self.metadata.topics
+        self.membership.subscribe(subscription.names, subscription.pattern_matches(topics))
+        missing = {name for name in subscription.names if name not in topics}
+        for name in sorted(missing - self._missing_topics):
+            log.warning("Topic %r does not exist. The consumer will read it when it is created.", name)
+        self._missing_topics = missing
+        if missing:
+            self.metadata.request_update()
+
+    def _outdated_states(self) -> list[TopicPartitionState]:
+        """Returns the partitions whose topic has been deleted."""
+        lookup = self.metadata.partition
+        states = self.subscriptions.assignment.values()
+        return [state for state in states if lookup(state.topic, state.topic_id, state.partition) is None]
+
+    def _missing_partitions(self) -> dict[PartitionKey, TopicInfo]:
+        """Returns the partitions that the consumer should read but has not added yet."""
+        subscription, topics = self.subscriptions.subscription, self.metadata.topics
+        if subscription is None:
+            return {}
+        if self.membership is None:
+            wanted = subscription.partitions(topics)
+            return {key: topic for key, topic in wanted.items() if key not in self.subscriptions.assignment}
+        missing = {}
+        for partition, name in self.membership.to_acquire().items():
+            if self.metadata.partition(name, partition.topic_id, partition.partition) is None:
+                self.metadata.request_update()  # The coordinator has learned of the partition before this consumer.
+            elif (name, partition.partition) not in self.subscriptions.assignment:
+                missing[name, partition.partition] = topics[name]
+        return missing
+
+    async def next_rebalance(self, nested: bool = False) -> Rebalance | None:
+        """Returns the next change for a callback. Without one, a poll may take records.
+
+        Args:
+            nested: Whether the caller is a callback or is giving up all partitions. No new changes begin then.
+
+        Raises:
+            RayQueueError: The poll must raise this error. Errors are raised after the callbacks have run.
+        """
+        if not nested:
+            for rebalance in [one for one in self._rebalances if one.started]:
+                self._finish(rebalance)  # An interrupt has prevented `finish_rebalance`.
+            if not self._rebalances and not self.closing:
+                self._plan_rebalances()
+        found = next((rebalance for rebalance in self._rebalances if not rebalance.started), None)
+        if found is None and not nested:
+            self._raise_pending_error()
+        return found
+
+    async def finish_rebalance(self, rebalance: Rebalance) -> None:
+        """Completes a change after its callback has returned or raised."""
+        self._finish(rebalance)
+
+    def _finish(self, rebalance: Rebalance) -> None:
+        if rebalance not in self._rebalances:
+            return
+        self._rebalances.remove(rebalance)
+        states = [state for state in rebalance.states if self.subscriptions.is_assigned(state)]
+        if rebalance.callback == "on_assign":
+            self._fetch_start_offsets(states)
+        elif rebalance.callback == "on_revoke" and not self.closing:
+            self._release(states)
+
+    def _plan_rebalances(self) -> None:
+        """Queues the next step toward the assignment that the group or the metadata calls for."""
+        if self.membership is not None and self.is_member:
+            self._lose(list({*self._states_of(self.membership.take_lost()), *self._outdated_states()}))
+            self._revoke(self._states_of(self.membership.to_release()))
+        else:
+            self._handle_deleted_topics()
+        if self._rebalances or not (missing := self._missing_partitions()):
+            return
+        if self.membership is not None:
+            self.membership.acquire(GroupPartition(topic.topic_id, key[1]) for key, topic in missing.items())
+        start = self._start_of_new_partitions() if self.membership is None else COMMITTED
+        self._queue_rebalance("on_assign", [self._add(topic, key[1], start) for key, topic in missing.items()])
+
+    def _start_of_new_partitions(self) -> str:
+        """A partition that was created after the subscription is read from its beginning, so nothing is skipped."""
+        return "none" if self.config.auto_offset_reset == "none" else "earliest"
+
+    def _handle_deleted_topics(self) -> None:
+        """Drops the deleted topics of a pattern. A topic that the user has named raises errors until it returns."""
+        subscription, lost = self.subscriptions.subscription, []
+        for state in self._outdated_states():
+            topic = self.metadata.topics.get(state.topic)
+            if subscription is not None and (topic is not None or state.topic not in subscription.names):
+                lost.append(state)
+            elif topic is not None and state.partition < len(topic.partitions):
+                self._remove([state])
+                self._add(topic, state.partition, self._start_of_new_partitions()).paused = state.paused
+            else:
+                self.metadata.request_update()
+                if not isinstance(state.error, UnknownTopicOrPartition):
+                    self.fetcher.fail(state, _deleted(state.topic))
+        self._lose(lost)
+
+    def _states_of(self, partitions: Mapping[GroupPartition, str]) -> list[TopicPartitionState]:
+        assignment = self.subscriptions.assignment
+        states = (assignment.get((topic, partition.partition)) for partition, topic in partitions.items())
+        return [state for state in states if state is not None and state.group_partition in partitions]
+
+    def _queue_rebalance(self, callback: CallbackName, states: list[TopicPartitionState]) -> None:
+        if states:
+            self._rebalances.append(Rebalance(callback, states))
+            self.needs_attention = True
+
+    def _lose(self, states: list[TopicPartitionState]) -> None:
+        if states:
+            self._remove(states)
+            if self.membership is not None:
+                self.membership.release(state.group_partition for state in states)
+            self._queue_rebalance("on_lost", [state for state in states if not state.revoking])
+
+    def _revoke(self, states: Iterable[TopicPartitionState]) -> None:
+        revoked = [state for state in states if not state.revoking]
+        for state in revoked:
+            state.revoking = True
+            self.fetcher.restart(state)
+        self._queue_rebalance("on_revoke", revoked)
+
+    def _release(self, states: list[TopicPartitionState], commit: bool = True) -> None:
+        """Commits and removes partitions. The group can reassign them once the commits have completed."""
+        if not states:
+            return
+        if commit:
+            self._auto_commit([state for state in states if not state.committed_on_revoke], final=True)
+        self._remove(states)
+        if self.membership is not None and self.is_member:
+            self.scheduler.spawn(self._confirm_release(self.membership, states))
+
+    async def _confirm_release(self, membership: GroupMembership, states: list[TopicPartitionState]) -> None:
+        await self._flush_commits()
+        # In the meantime, the member may have lost a partition and acquired it again.
+        in_use = {state.group_partition for state in self.subscriptions.assignment.values()}
+        membership.release({state.group_partition for state in states} - in_use)
+
+    # Polling
+
+    def wakeup(self) -> None:
+        """Makes the current or the next poll raise `Wakeup`. Any thread and any signal handler may call it."""
+        self._wakeup_requested = self.needs_attention = True
+        self._notify()
+
+    def _raise_pending_error(self) -> None:
+        """Clears `needs_attention` unless there is an error to raise."""
+        self.needs_attention = False  # This comes first, because another thread may call `wakeup` now.
+        error: RayQueueError | None = None
+        if self._wakeup_requested:
+            self._wakeup_requested, error = False, Wakeup("Consumer.wakeup() interrupted the call.")
+        elif not self._has_started:
+            error = RayQueueError("The consumer has no topics. Call subscribe() or assign() first.")
+        elif not self.closing:
+            error = self._fatal_error() or self.fetcher.next_error()
+        if error is not None or self.closing:
+            self.needs_attention = True
+        if error is not None:
+            raise copy_error(error)
+
+    def _fatal_error(self) -> RayQueueError | None:
+        return self.metadata.error or (None if self.membership is None else self.membership.error)
+
+    def restore_undelivered(self) -> None:
+        """Moves the positions back to `undelivered`. The caller must hold the lock."""
+        if self.undelivered:
+            self.scheduler.busy = True  # The recovery discards the buffers, which are ahead of the positions now.
+            self._rewind()
+            self.scheduler.wake()
+
+    def _rewind(self) -> None:
+        for state, offset in self.undelivered.items():
+            state.position = offset
+        self.undelivered = {}
+
+    def _recover(self) -> None:
+        self._rewind()
+        self.fetcher.recover()
+        self._request_attention()
+
+    async def rewind_unprocessed(self) -> None:
+        """Moves the positions back to the records of the latest result that the application has not committed."""
+        for state in self.subscriptions.returned:
+            offset = self.subscriptions.processed_offset(state)
+            if self.subscriptions.is_assigned(state) and offset is not None and offset != state.position:
+                self.fetcher.seek(state, offset)
+        self.subscriptions.returned = {}
+
+    def table_taker(self, max_records: Any, columns: Any) -> Callable[[], pa.Table | None]:
+        """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
+        count = None if max_records is None else positive_int(max_records, "max_records")
+        names = column_names(columns)
+        return partial(self.fetcher.take_table, count, names)
+
+    def empty_table(self, columns: tuple[str, ...] | None) -> pa.Table:
+        """Returns a table without rows, in the schema of the first assigned topic. Any thread may call it."""
+        for state in list(self.subscriptions.assignment.values())[:1]:
+            return pa.Table.from_batches([], state.layout.project(columns).schema)
+        return pa.Table.from_batches([], select_fields(DEFAULT_TABLE_SCHEMA, columns, "An untyped topic"))
+
+    # Iterations that end
+
+    async def set_ends(self, stop_at: Literal["latest"] | dict[PartitionKey, int], token: object) -> None:
+        """Stops each partition at its current end or at the given offset, until `clear_ends` receives the same token.
+
+        Partitions that the group assigns later also stop at the offsets that are their ends now. A topic that is
+        deleted and created again contributes no further records, because it may never reach the old offsets.
+        """
+        subscription = self.subscriptions.subscription
+        if self.is_member and subscription is not None:
+            keys = list(subscription.partitions(self.metadata.topics))
+        else:
+            keys = sorted(self.subscriptions.assignment)
+        if stop_at == "latest":
+            ends = await self.metadata.with_default_timeout(self._high_watermarks(keys))
+        elif missing := [key for key in keys if key not in stop_at]:
+            raise ConfigError(f"stop_at has no offset for the assigned partition {missing[0][0]}-{missing[0][1]}.")
+        else:
+            ends = dict(stop_at)
+        topics = self.metadata.topics
+        self._ends = {
+            GroupPartition(topics[name].topic_id, number): end for (name, number), end in ends.items() if name in topics
+        }
+        self._ends_token = token
+        for state in self.subscriptions.assignment.values():
+            self.fetcher.set_end(state, self._ends.get(state.group_partition, 0))
+
+    async def clear_ends(self, token: object) -> None:
+        """Undoes `set_ends`, unless another iteration has called it since."""
+        if self._ends_token is token:
+            self._ends = self._ends_token = None
+            for state in self.subscriptions.assignment.values():
+                self.fetcher.set_end(state, None)
+            self._notify()
+
+    def all_partitions_at_end(self) -> bool:
+        """Any thread may call this method. A member must also ask `iteration_finished`."""
+        return all(state.at_end for state in list(self.subscriptions.assignment.values()))
+
+    async def iteration_finished(self) -> bool:
+        """Returns whether all partitions are at their ends, and the group is not about to assign more."""
+        if self.needs_attention or not self.all_partitions_at_end():
+            return False
+        return self.membership is None or not self.is_member or self.membership.is_settled()
+
+    # Positions
+
+    async def seek(self, partitions: list[TopicPartition] | None, start: int | str) -> None:
+        """Moves the given partitions, or all of them, to an offset, "earliest" or "latest"."""
+        states = self.subscriptions.select(partitions)
+        for state in states:
+            self._move(state, start)
+        await self._resolve_resets(states)
+
+    def _move(self, state: TopicPartitionState, start: int | str) -> None:
+        """Seeks at the user's request. The stored offset must not cover records that will be read again."""
+        self.fetcher.seek(state, start)
+        state.committed_on_revoke = False
+        if start == "earliest":
+            state.stored = None
+        elif isinstance(start, int) and state.stored is not None and state.stored.offset > start:
+            state.stored = state.offset_to_commit(start)
+
+    async def set_paused(self, partitions: list[TopicPartition] | None, paused: bool) -> None:
+        """Pauses or resumes the given partitions, or all of them."""
+        self.set_paused_now(partitions, paused)
+
+    def set_paused_now(self, partitions: list[TopicPartition] | None, paused: bool) -> None:
+        """Works like `set_paused`, for a caller that runs on the same event loop as the scheduler."""
+        for state in self.subscriptions.select(partitions):
+            if state.paused != paused:
+                self.fetcher.set_paused(state, paused)
+        self._notify()
+
+    def paused(self) -> list[TopicPartition]:
+        """Returns the paused partitions. Any thread may call this method."""
+        return [TopicPartition(*key) for key, state in sorted(self.subscriptions.assignment.items()) if state.paused]
+
+    async def _resolve_resets(self, states: Iterable[TopicPartitionState]) -> None:
+        """Waits for the positions that depend on the end of the log, so that they are the ends as of this call.
+
+        With a group, it also waits briefly for the start of the log, because a commit leaves out a partition that has
+        no position. If the cluster is unavailable, the lookups continue in the background.
+        """
+        states = list(states)
+        may_be_latest = ("latest", COMMITTED) if self.config.auto_offset_reset == "latest" else ("latest",)
+        await self._wait_for_resets(states, may_be_latest, self.metadata.network.request_timeout)
+        if self.membership is not None:
+            await self._wait_for_resets(states, ("earliest",), SLOW_RESPONSE_S)
+
+    async def _wait_for_resets(
+        self, states: list[TopicPartitionState], resets: tuple[str, ...], timeout: float
+    ) -> None:
+        if waiting := [state for state in states if state.reset in resets]:
+            task = self.scheduler.spawn(self._wait_for_positions(waiting))
+            try:
+                await self.scheduler.wait(task, timeout)
+            finally:
+                task.cancel()
+
+    async def _wait_for_positions(self, states: list[TopicPartitionState]) -> None:
+        for state in states:
+            while state.position is None and self.subscriptions.is_assigned(state):
+                if state.error or self._fatal_error():
+                    break
+                self._progress = self._progress or Future()
+                await self._progress
+
+    async def position(self, partition: TopicPartition) -> int:
+        """Returns the position of an assigned partition, after looking it up if necessary."""
+        state = self.subscriptions.get(partition)
+        self._fetch_start_offsets([state])
+        await self._wait_for_positions([state])
+        if state.position is None:
+            raise copy_error(state.error or self._fatal_error() or PartitionNotOwned(f"{state} is no longer assigned."))
+        return state.position
+
+    def _fetch_start_offsets(self, states: Iterable[TopicPartitionState]) -> None:
+        if waiting := [state for state in states if state.reset == COMMITTED]:
+            self.scheduler.spawn(self._start_at_committed_offsets(waiting))
+
+    async def _start_at_committed_offsets(self, states: list[TopicPartitionState]) -> None:
+        assert self._commits is not None
+        try:
+            await self._flush_commits()
+            fetched = await self._commits.fetch_committed([state.group_partition for state in states], self.is_member)
+        except RayQueueError as error:
+            log.warning("Failed to fetch the committed offsets of %s. Retrying: %s", _names(states), error)
+            await self.scheduler.sleep(self.config.retry_backoff_max_ms / 1000)
+            self._fetch_start_offsets(filter(self.subscriptions.is_assigned, states))
+            return
+        for state in states:
+            if state.reset != COMMITTED or not self.subscriptions.is_assigned(state):
+                continue
+            found = fetched[state.group_partition]
+            if found.offset is None:
+                start = self._start_of_new_partitions() if found.is_new else self.config.auto_offset_reset
+                self.fetcher.seek(state, start)
+            else:
+                state.committed, state.consumed_epoch = found.offset, found.leader_epoch
+                state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
+                self.fetcher.seek(state, found.offset)
+        self._on_progress()
+
+    async def watermarks(self, partition: TopicPartition) -> Watermarks:
+        """Returns the log start offset and the high watermark of any partition."""
+        queries = [
+            PartitionQuery(partition.topic, partition.partition, timestamp)
+            for timestamp in (EARLIEST_TIMESTAMP, LATEST_TIMESTAMP)
+        ]
+        low, high = await self.metadata.list_offsets(queries)
+        return Watermarks(low.offset, high.offset)
+
+    async def offsets_for_times(self, times: list[tuple[TopicPartition, int]], as_dict: bool) -> Any:
+        """Returns the result of `Consumer.offsets_for_times` for the output of `parse_times`."""
+        results = await self.metadata.list_offsets(
+            [PartitionQuery(partition.topic, partition.partition, time) for partition, time in times]
+        )
+        found = [(partition, result) for (partition, _), result in zip(times, results, strict=True)]
+        if as_dict:
+            return {
+                TopicPartition(*partition): OffsetAndTimestamp(one.offset, one.timestamp) if one.offset >= 0 else None
+                for partition, one in found
+            }
+        return [
+            TopicPartition(partition.topic, partition.partition, one.offset if one.offset >= 0 else OFFSET_END)
+            for partition, one in found
+        ]
+
+    async def lag(self) -> dict[TopicPartition, int]:
+        """Returns the number of offsets between the position and the high watermark of each partition."""
+        ends = await self._high_watermarks(sorted(self.subscriptions.assignment))
+        partitions = {TopicPartition(*key): end for key, end in ends.items()}
+        return {partition: max(0, end - await self.position(partition)) for partition, end in partitions.items()}
+
+    async def _high_watermarks(self, keys: list[PartitionKey]) -> dict[PartitionKey, int]:
+        results = await self.metadata.list_offsets([PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys])
+        return {key: result.offset for key, result in zip(keys, results, strict=True)}
+
+    def _describe_lag(self) -> str:
+        states = self.subscriptions.assignment.values()
+        lag = sum(max(0, state.high_watermark - state.position) for state in states if state.position is not None)
+        return f"the lag is {lag} records in {len(states)} partitions"
+
+    # Commits
+
+    def require_group(self, method: str) -> GroupMembership:
+        """Returns the membership, or raises `ConfigError` if there is no group. Any thread may call it."""
+        if self.membership is None:
+            raise ConfigError(
+                f"{method}() requires a consumer group. Set group_id, or store the result of position() yourself and "
+                "pass it to assign() after a restart."
+            )
+        return self.membership
+
+    def prepare_commit(self, given: list[tuple[str, CommittedOffset]] | None) -> Commit:
+        """Captures a commit on the caller's thread, which must hold the lock, before a later poll moves the positions.
+
+        Args:
+            given: The output of `parse_offsets`. None commits the positions or the stored offsets.
+        """
+        epoch = self.require_group("commit").commit_epoch
+        if given is None:
+            given = []
+            for state in self.subscriptions.select(None):
+                position = self.undelivered.get(state, state.position)
+                if not self.config.enable_auto_offset_store:
+                    given += [] if state.stored is None else [(state.topic, state.stored)]
+                elif position is not None:
+                    given.append((state.topic, state.offset_to_commit(position)))
+        return Commit([self._with_topic_id(*entry) for entry in given], epoch, self.subscriptions.returned)
+
+    def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
+        known = self.subscriptions.assignment.get((topic, offset.partition))
+        return topic, offset if offset.topic_id or known is None else _replace_topic_id(offset, known.topic_id)
+
+    def _state_of(self, topic: str, offset: CommittedOffset) -> TopicPartitionState | None:
+        state = self.subscriptions.assignment.get((topic, offset.partition))
+        return state if state is not None and state.topic_id == offset.topic_id else None
+
+    async def commit(self, commit: Commit) -> list[TopicPartition]:
+        """Sends a commit after all earlier ones, and returns the committed offsets.
+
+        A member commits only its own partitions. The coordinator cannot detect that a partition has moved to another
+        member and back if this consumer has not acquired it again yet.
+        """
+        own, foreign = [], []
+        for topic, offset in commit.offsets:
+            if (state := self._state_of(topic, offset)) is not None:
+                self.subscriptions.record_explicit_commit(state, offset.offset, commit.result)
+                state.committed_on_revoke = state.revoking
+            if state is not None or commit.epoch is None:
+                own.append((topic, offset))
+            else:
+                foreign.append(f"{topic}-{offset.partition}")
+        if self._previous_commit_queued is not None or not all(offset.topic_id for _, offset in own):
+            own = await self._look_up_topic_ids(own)
+        await self._send_commit(own, commit.epoch)
+        if foreign:
+            raise PartitionNotOwned(
+                f"Cannot commit {', '.join(foreign[:10])}, because this member does not own the partition or its topic "
+                "was deleted."
+            )
+        return [
+            TopicPartition(topic, one.partition, one.offset, one.metadata or None, _known_epoch(one.leader_epoch))
+            for topic, one in own
+        ]
+
+    async def _look_up_topic_ids(self, offsets: list[tuple[str, CommittedOffset]]) -> list[tuple[str, CommittedOffset]]:
+        """Completes offsets of topics that are not assigned. Later commits wait here too, which keeps their order."""
+        previous = self._previous_commit_queued
+        queued = self._previous_commit_queued = Future[None]()
+
+        async def look_up() -> list[tuple[str, CommittedOffset]]:
+            names = {topic for topic, offset in offsets if not offset.topic_id}
+            ids = {name: (await self.metadata.topic(name, refresh=True)).topic_id for name in names}
+            if previous is not None:
+                await previous
+            return [(topic, one if one.topic_id else _replace_topic_id(one, ids[topic])) for topic, one in offsets]
+
+        def let_next_commit_proceed() -> None:
+            queued.set_result(None)
+            if self._previous_commit_queued is queued:
+                self._previous_commit_queued = None
+
+        try:
+            return await self.metadata.with_default_timeout(look_up())
+        finally:
+            if previous is None:
+                let_next_commit_proceed()
+            else:  # If this commit has failed or was cancelled, the previous one may still be waiting.
+                previous.add_done_callback(let_next_commit_proceed)
+
+    def _send_commit(self, offsets: list[tuple[str, CommittedOffset]], epoch: int | None) -> Future[None]:
+        assert self._commits is not None
+        states = {state: offset for topic, offset in offsets if (state := self._state_of(topic, offset)) is not None}
+        for state, offset in states.items():
+            state.committed, state.last_commit = None, offset
+
+        def on_done() -> None:
+            for state, offset in states.items():
+                if future.error is None and state.last_commit is offset:
+                    state.committed = offset.offset
+
+        future = self._commits.commit([offset for _, offset in offsets], epoch)
+        future.add_done_callback(on_done)
+        return future
+
+    async def _flush_commits(self) -> None:
+        if self._previous_commit_queued is not None:
+            await self._previous_commit_queued
+        if self._commits is not None:
+            await self._commits.flush()
+
+    def store_offsets(self, offsets: list[tuple[str, CommittedOffset]] | None) -> None:
+        """Sets the offsets for the next commit. The caller must hold the lock."""
+        self.require_group("store_offsets")
+        if self.config.enable_auto_offset_store:
+            raise ConfigError("store_offsets() requires enable.auto.offset.store=False.")
+        if offsets is None:
+            raise ConfigError("store_offsets() requires a message or offsets.")
+        for topic, offset in [self._with_topic_id(*entry) for entry in offsets]:
+            if (state := self._state_of(topic, offset)) is None:
+                raise PartitionNotOwned(
+                    f"Cannot store an offset for {topic}-{offset.partition}, because the partition is not assigned to "
+                    "this consumer or its topic was deleted."
+                )
+            state.stored, state.explicit_commit, state.committed_on_revoke = offset, None, False
+
+    async def committed(self, partitions: list[TopicPartition] | None) -> list[TopicPartition]:
+        """Returns the group's offsets for the given partitions, or for the assigned ones."""
+        assert self._commits is not None
+        if partitions is None:
+            partitions = [TopicPartition(*key) for key in sorted(self.subscriptions.assignment)]
+        names = {partition.topic for partition in partitions}
+        topics = {name: await self.metadata.topic(name, refresh=True) for name in names}
+        keys = [GroupPartition(topics[partition.topic].topic_id, partition.partition) for partition in partitions]
+        await self._flush_commits()
+        fetched = await self._commits.fetch_committed(keys)
+        return [
+            TopicPartition(
+                partition.topic,
+                partition.partition,
+                found.offset,
+                found.metadata or None,
+                _known_epoch(found.leader_epoch),
+            )
+            for partition, found in zip(partitions, map(fetched.__getitem__, keys), strict=True)
+        ]
+
+    async def _commit_periodically(self) -> None:
+        refreshed_at = self.scheduler.now()
+        while True:
+            await self.scheduler.sleep(self.config.auto_commit_interval_ms / 1000)
+            states = [state for state in self.subscriptions.assignment.values() if not state.revoking]
+            if self.scheduler.now() - refreshed_at >= COMMIT_REFRESH_S:
+                refreshed_at = self.scheduler.now()
+                for state in states:
+                    state.committed = None
+            if not self.closing:
+                self._auto_commit(states, final=False)
+            await self._flush_commits()
+
+    def _auto_commit(self, states: list[TopicPartitionState], final: bool) -> None:
+        """Commits the offsets that have changed, if `enable.auto.commit` is set.
+
+        A position is committed even if nothing was read yet. Otherwise, in a group that starts at the end of the log,
+        the next owner of the partition would start later and skip records.
+
+        Args:
+            states: The partitions.
+            final: Whether the partitions are being given up. A periodic commit leaves out the latest result, because
+                the application may still be processing it.
+        """
+        membership = self.membership
+        if membership is None or not self.config.enable_auto_commit or membership.lost:
+            return
+        offsets = []
+        for state in states:
+            offset = state.stored
+            if self.config.enable_auto_offset_store:
+                position = state.position if final else self.subscriptions.processed_offset(state)
+                offset = None if position is None else state.offset_to_commit(position)
+            if (
+                offset is not None
+                and offset.offset != state.committed
+                and offset.offset >= (state.explicit_commit or 0)
+            ):
+                offsets.append((state.topic, offset))
+        if offsets:
+            future = self._send_commit(offsets, membership.commit_epoch)
+            future.add_done_callback(partial(self._log_commit_failure, future, states if final else None))
+
+    def _log_commit_failure(self, future: Future[None], released: list[TopicPartitionState] | None) -> None:
+        if future.error is None:
+            return
+        if released is not None:
+            message = "Failed to commit the final offsets of %s, so some records will be read again: %s"
+            log.warning(message, _names(released), future.error)
+        elif self.scheduler.now() - self._commit_warned_at >= COMMIT_WARNING_INTERVAL_S and not self.closing:
+            self._commit_warned_at = self.scheduler.now()
+            log.warning("Failed to commit offsets. Retrying: %s", future.error)
+
+    # Closing
+
+    def begin_close(self) -> bool:
+        """Ends all polls, and returns False if the consumer was already closing. Any thread may call it."""
+        was_closing, self.closing, self.needs_attention = self.closing, True, True
+        self._notify()
+        return not was_closing
+
+    async def close(self, timeout: float | None, commit: bool) -> None:
+        """Commits, leaves the group and stops the client. It stops after `timeout` seconds in any case."""
+        try:
+            self.fetcher.report_mapped_reads()
+            await self.scheduler.wait(self.scheduler.spawn(self.unsubscribe(commit)), timeout)
+        finally:
+            self.scheduler.stop()
+
+    async def close_abandoned(self) -> None:
+        """Closes a consumer that was garbage collected or is still open at exit. Its latest result is not committed."""
+        self.begin_close()
+        await self.rewind_unprocessed()
+        await self.close(ABANDONED_CLOSE_TIMEOUT_S, commit=True)
+
+
+def _deleted(topic: str) -> UnknownTopicOrPartition:
+    return UnknownTopicOrPartition(f"Topic {topic!r} was deleted. Unsubscribe from it, or create it again.")
+
+
+def _names(states: list[TopicPartitionState]) -> str:
+    return ", ".join(map(str, states[:10]))
+
+
+def _known_epoch(leader_epoch: int) -> int | None:
+    return leader_epoch if leader_epoch >= 0 else None
+
+
+def _replace_topic_id(offset: CommittedOffset, topic_id: bytes) -> CommittedOffset:
+    return CommittedOffset(topic_id, offset.partition, offset.offset, offset.leader_epoch, offset.metadata)
+
+
+# The arguments of the public methods. These functions raise `ConfigError` for invalid values.
+
+
+def parse_callbacks(**callbacks: RebalanceCallback | None) -> dict[str, RebalanceCallback | None]:
+    """Returns the rebalance callbacks by name. `on_lost` defaults to `on_revoke`."""
+    for name, callback in callbacks.items():
+        if callback is not None and not callable(callback):
+            raise ConfigError(f"{name} must be a function that takes (consumer, partitions), not {callback!r}.")
+    return callbacks | {"on_lost": callbacks["on_lost"] or callbacks["on_revoke"]}
+
+
+def parse_format(format: str) -> Callable[[pa.Table], Any] | None:
+    """Returns the function that converts a table to the format of `iter_batches`, or None for Arrow."""
+    if format not in ("arrow", "pandas"):
+        raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
+    return to_dataframe if format == "pandas" else None
+
+
+def parse_partitions(arguments: tuple[Any, ...]) -> list[TopicPartition] | None:
+    """Returns partitions that were given individually or in lists. No arguments mean all partitions."""
+    return [partition for argument in arguments for partition in topic_partitions(argument)] if arguments else None
+
+
+def parse_seek(partition: Any, offset: int | None) -> tuple[list[TopicPartition], int | str]:
+    """Returns the arguments for `ConsumerCore.seek`."""
+    target = topic_partition(partition)
+    start = requested_offset(target if offset is None else TopicPartition(target.topic, target.partition, offset))
+    if start is None:
+        raise ConfigError(f"seek() requires an offset, as in seek({target!r}, offset).")
+    return [target], start
+
+
+def parse_stop_at(stop_at: Any, allow_offsets: bool) -> Literal["latest"] | dict[PartitionKey, int] | None:
+    """Returns the argument for `ConsumerCore.set_ends`, or None for an iteration that does not end."""
+    if allow_offsets and isinstance(stop_at, Mapping):
+        ends = {partition_key(partition): as_int64(offset) for partition, offset in stop_at.items()}
+        return {key: offset for key, offset in ends.items() if offset is not None}
+    if stop_at is None or (isinstance(stop_at, str) and stop_at == "latest"):
+        return stop_at  # type: ignore[return-value]
+    raise ConfigError(
+        f"stop_at must be None or 'latest', not {stop_at!r}. iter_batches() also accepts a dict from partition to "
+        "offset."
+    )
+
+
+def parse_times(times: PartitionMap[int | datetime] | Sequence[TopicPartition]) -> list[tuple[TopicPartition, int]]:
+    """Returns each partition of `offsets_for_times` with its time in milliseconds since the epoch."""
+    if isinstance(times, Mapping):
+        return [(topic_partition(partition), timestamp_ms(time)) for partition, time in times.items()]
+    return [(partition, timestamp_ms(partition.offset)) for partition in topic_partitions(times)]
+
+
+def parse_offsets(message: Message | None, offsets: Any) -> list[tuple[str, CommittedOffset]] | None:
+    """Returns the topic names and offsets for `commit` or `store_offsets`, or None if neither argument was given."""
+    if message is not None:
+        if offsets is not None:
+            raise ConfigError("Pass either a message or offsets, not both.")
+        if not isinstance(message, Message):
+            raise ConfigError(f"Expected a Message, not {message!r}. Pass offsets with the keyword `offsets`.")
+        offset = CommittedOffset(topic_id_of(message), message.partition, message.offset + 1, message.leader_epoch)
+        return [(message.topic, offset)]
+    if offsets is None:
+        return None
+    if isinstance(offsets, Mapping):
+        offsets = [TopicPartition(*partition_key(partition), offset) for partition, offset in offsets.items()]
+    return [(partition.topic, _committed_offset(partition)) for partition in topic_partitions(offsets)]
+
+
+def _committed_offset(partition: TopicPartition) -> CommittedOffset:
+    offset = requested_offset(partition)
+    if not isinstance(offset, int):
+        raise ConfigError(f"The offset to commit must be that of the next record to read, not {partition.offset!r}.")
+    epoch = as_int64(-1 if partition.leader_epoch is None else partition.leader_epoch)
+    if epoch is None:
+        raise ConfigError(f"leader_epoch must be an integer, not {partition.leader_epoch!r}.")
+    return CommittedOffset(b"", partition.partition, offset, epoch, check_text(partition.metadata or "", "metadata"))

@@ -1,0 +1,716 @@
+"""A consumer's membership in its group (KIP-848), and its connections to the group coordinator.
+
+This module leaves all network I/O to the network client. Unless a docstring states otherwise, call its methods
+only on the scheduler.
+
+The member goes through these states:
+
+    from          to            cause
+    unsubscribed  joining       `subscribe`, or the first poll after max.poll.interval.ms was exceeded
+    joining       stable        the coordinator responds
+    stable        joining       the member is fenced or its session expires, and its partitions are lost
+    joining       fatal         a permanent error
+    stable        fatal         a permanent error
+    fatal         unsubscribed  `leave`
+    joining       leaving       `leave`, or max.poll.interval.ms is exceeded
+    stable        leaving       the same
+    leaving       unsubscribed  the coordinator responds, or the time for leaving runs out
+
+Without a connection to the coordinator, the member keeps its partitions until its session expires.
+
+Heartbeats do not depend on `poll`, but partitions change their owner only when the consumer confirms it:
+
+    assignment without p  ->  the consumer commits and calls `release`  ->  heartbeat without p  ->  p is reassigned
+    assignment with p     ->  the consumer calls `acquire`              ->  heartbeat with p
+
+A heartbeat carries the epoch of the latest assignment, so the coordinator treats its owned partitions as the reply to
+that assignment. `acquire` therefore checks and takes a partition in one step. If the consumer checked first and took
+the partition later, the coordinator could revoke it in between, see that it is not owned, and assign it to a second
+member.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import logging
+import math
+import socket
+import uuid
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from rayqueue._internal.validation import validate
+from rayqueue.client.network.client import Channel, Connection, copy_error
+from rayqueue.client.network.discovery import current_ray_process
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Future, Task, Timer
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import (
+    AuthenticationError,
+    ConfigError,
+    FencedInstance,
+    GroupCoordinatorNotAvailable,
+    GroupMaxSizeReached,
+    InconsistentGroupProtocol,
+    InvalidGroup,
+    NotGroupCoordinator,
+    ProtocolError,
+    RayQueueError,
+    RequestTimeout,
+    StaleMemberEpoch,
+    UnknownMember,
+    UnsupportedAssignor,
+    from_code,
+)
+from rayqueue.net.addresses import may_be_local_host
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS, Api
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.groups import (
+    DESCRIBE_GROUP,
+    FIND_GROUP_COORDINATOR,
+    GROUP_HEARTBEAT,
+    JOIN_EPOCH,
+    LEAVE_EPOCH,
+    LEAVE_STATIC_EPOCH,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    FindGroupCoordinatorRequest,
+    GroupCoordinatorAddress,
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+    GroupPartition,
+    InitialTopic,
+    MemberDescription,
+    Subscription,
+    assigned_partitions,
+)
+
+log = logging.getLogger("rayqueue.consumer")
+
+T = TypeVar("T")
+
+Partitions = dict[GroupPartition, str]  # The topic name of each partition.
+
+# A coordinator that has not responded after this time is frozen or cannot write. The request is sent again.
+ATTEMPT_TIMEOUT_S = 5.0
+LEAVE_TIMEOUT_S = 3.0
+MONITOR_INTERVAL_S = 1.0
+# A member logs the reason if it has had no coordinator, or has waited for partitions, for this long.
+WARNING_DELAY_S = 5.0
+EXPLANATION_INTERVAL_S = 10.0
+SETTLED_CHECK_INTERVAL_S = 0.2
+MIN_WAIT_S = 0.001
+MAX_LISTED_ITEMS = 5
+
+FATAL_ERRORS = (
+    AuthenticationError,
+    ConfigError,
+    FencedInstance,
+    GroupMaxSizeReached,
+    InconsistentGroupProtocol,
+    InvalidGroup,
+    ProtocolError,
+    UnsupportedAssignor,
+)
+
+
+class GroupCoordinatorClient:
+    """Finds the coordinator of one group and sends requests to it.
+
+    Attributes:
+        epoch: The highest coordinator epoch that a heartbeat response has carried. Older coordinators are not used.
+    """
+
+    def __init__(self, metadata: ClusterMetadata, group_id: str) -> None:
+        self.group_id = group_id
+        self.epoch = -1
+        self._metadata = metadata
+        self._address: GroupCoordinatorAddress | None = None
+        self._failed_epoch = -1
+
+    async def find(self) -> GroupCoordinatorAddress:
+        """Returns the coordinator's address, from the cache unless it has failed or has been replaced.
+
+        Raises:
+            GroupCoordinatorNotAvailable: The broker that responded only knows a previous coordinator.
+        """
+        if self._address is None or self._address.leader_epoch < self.epoch:
+            request = FindGroupCoordinatorRequest(self.group_id, max(self._failed_epoch, self.epoch - 1))
+            address = await self._metadata.call_broker(FIND_GROUP_COORDINATOR, request)
+            if address.leader_epoch < self.epoch:
+                raise GroupCoordinatorNotAvailable(f"The new coordinator of group {self.group_id!r} is not known yet.")
+            self._address, self._failed_epoch = address, -1
+        return self._address
+
+    def mark_failed(self, address: GroupCoordinatorAddress) -> None:
+        """Makes the next `find` ask a broker, which then waits briefly for a successor of this coordinator."""
+        if self._address == address:
+            self._address, self._failed_epoch = None, address.leader_epoch
+
+    async def call(self, api: Api[Any, T], request: Any) -> T:
+        """Sends a request, and repeats it across failovers until it has a permanent outcome or is cancelled."""
+        network = self._metadata.network
+
+        async def attempt() -> T:
+            address = await self.find()
+            try:
+                return await network.call(_endpoint(address), api, request, ATTEMPT_TIMEOUT_S)
+            except RayQueueError as error:
+                if error.retriable:
+                    self.mark_failed(address)
+                raise
+
+        return await network.retry(attempt)
+
+
+class MemberState(enum.Enum):
+    """The state of a member. The module docstring lists the transitions."""
+
+    UNSUBSCRIBED = "not a member"
+    JOINING = "joining"
+    STABLE = "a member"
+    LEAVING = "leaving"
+    FATAL = "rejected"
+
+
+class GroupMembership:
+    """Joins a group, sends the heartbeats, and tracks which partitions the consumer should own.
+
+    After `on_change` has been called, the consumer's next poll must do the following, in this order:
+
+    1. Call `take_lost`, and drop those partitions without committing them.
+    2. Raise `error` if it is set.
+    3. For the partitions of `to_release`: commit, stop reading, wait for all pending commits, and call `release`.
+    4. Call `acquire` with the partitions of `to_acquire` that its metadata contains, and start reading the result.
+
+    A consumer that uses `assign` never calls `subscribe`. It needs this object only for its `CommitManager`.
+
+    Args:
+        metadata: The client's metadata cache.
+        config: The consumer's settings, which must include `group.id`.
+        on_change: Called on the scheduler when the consumer has one of these steps to do, and when the result of
+            `is_settled` may have changed. It must only set a flag and wake the consumer.
+        describe_lag: Returns a phrase about the consumer's lag, for the warning about `max.poll.interval.ms`.
+
+    Attributes:
+        member_id: The id that this consumer has generated for itself (KIP-1082).
+        coordinator: Sends requests to the group's coordinator.
+        epoch: The member epoch, or `JOIN_EPOCH` unless the state is `STABLE`. Use `commit_epoch` for commits.
+        subscribed: Whether `subscribe` was called after the last `leave`.
+        topics: The subscribed topic names.
+        owned: The partitions that the consumer has acquired and has not released or lost.
+        lost: The partitions that were lost since the last `take_lost`. Other members may already be reading them.
+        error: The permanent error with which the group has rejected the member. `leave` clears it.
+        polled: The consumer sets this to True in every call that reads records. Any thread may set it.
+        polling: The consumer keeps this True while such a call waits for records. Any thread may set it.
+        rebalances: The number of times that the coordinator has changed the assignment.
+    """
+
+    def __init__(
+        self,
+        metadata: ClusterMetadata,
+        config: ConsumerConfig,
+        on_change: Callable[[], object],
+        describe_lag: Callable[[], str] = str,
+    ) -> None:
+        assert config.group_id is not None
+        self.group_id = config.group_id
+        self.member_id = str(uuid.uuid4())
+        self.coordinator = GroupCoordinatorClient(metadata, config.group_id)
+        self.state = MemberState.UNSUBSCRIBED
+        self.epoch = JOIN_EPOCH
+        self.subscribed = False
+        self.topics: frozenset[str] = frozenset()
+        self.owned: Partitions = {}
+        self.lost: Partitions = {}
+        self.error: RayQueueError | None = None
+        self.polled = False
+        self.polling = False
+        self.rebalances = 0
+
+        self._metadata = metadata
+        self._network = metadata.network
+        self._ray_process = current_ray_process()
+        self._scheduler = metadata.scheduler
+        self._config = config
+        self._on_change = on_change
+        self._describe_lag = describe_lag
+        self._subscriptions: dict[str, Subscription] = {}
+        self._assignment: Partitions = {}
+
+        self._heartbeat_task: Task[None] | None = None
+        self._wakeup: Future[None] = Future()
+        self._heartbeat_interval = config.heartbeat_interval_ms / 1000
+        self._heartbeat_is_urgent = False
+        self._must_send_subscription = False
+        self._must_send_owned = False
+        self._unanswered_since: float | None = None  # The send time of the oldest heartbeat without a response.
+        self._failures = 0  # The consecutive connections that brought no successful response.
+        self._fencings = 0  # The consecutive times that the member was fenced without receiving an assignment.
+
+        self._timer: Timer | None = None  # Ends the session while stable, and ends the attempt to leave while leaving.
+        self._may_be_registered = False  # Whether leaving requires a request to the coordinator.
+        self._left: Future[None] = Future()
+        self._poll_interval_exceeded = False  # Whether the member stays out of the group until the next poll.
+
+        self._monitors: list[Task[None]] = []
+        self._settled_check: Task[None] | None = None
+        self._settled_epoch = -1
+        self._wait_reason = ""
+
+    # The subscription
+
+    def subscribe(self, names: Iterable[str], patterns: Mapping[str, Iterable[str]] | None = None) -> None:
+        """Joins the group, or changes the subscription. Topics that remain subscribed are read without a pause.
+
+        Call it after the metadata of the topics has been refreshed, and again whenever the matches of a pattern may
+        have changed. A call that changes nothing sends nothing. The first call with a name or a pattern records the
+        partitions in the metadata cache, and the group treats all later partitions as new.
+
+        Args:
+            names: The topics that are subscribed by name. They need not exist.
+            patterns: The names of the matching topics, by the text of each pattern.
+        """
+        matches = {name: [name] for name in names}
+        matches.update((_pattern_key(pattern), list(topics)) for pattern, topics in (patterns or {}).items())
+        topics = frozenset(name for matching in matches.values() for name in matching)
+        if topics != self.topics or matches.keys() != self._subscriptions.keys():
+            self._subscriptions = self._subscriptions_for(matches)
+            self.topics = topics
+            self._settled_epoch = -1
+            self._must_send_subscription = True
+            self._heartbeat_now()
+            self._on_change()
+        if not self.subscribed:
+            self.subscribed = True
+            self._monitors = [self._scheduler.spawn(self._monitor()), self._scheduler.spawn(self._explain_waiting())]
+            self._join_if_wanted()
+
+    def _subscriptions_for(self, matches: dict[str, list[str]]) -> dict[str, Subscription]:
+        previous = {
+            topic.topic_id: topic.partitions for entry in self._subscriptions.values() for topic in entry.initial_topics
+        }
+
+        def initial_topic(name: str) -> InitialTopic:
+            topic = self._metadata.topics[name]
+            # Partitions that were new under the previous subscription stay new.
+            count = previous.get(topic.topic_id, 0) if name in self.topics else len(topic.partitions)
+            return InitialTopic(topic.topic_id, name, count)
+
+        return {
+            expression: self._subscriptions.get(expression)
+            or Subscription(expression, [initial_topic(name) for name in names if name in self._metadata.topics])
+            for expression, names in matches.items()
+        }
+
+    async def leave(self) -> None:
+        """Leaves the group, and waits at most three seconds for the coordinator to confirm it.
+
+        Release the partitions first, because any that are still owned are lost. A static member keeps its assignment
+        until its session expires. If this operation is cancelled, the member continues to leave in the background.
+        """
+        self.subscribed = self._poll_interval_exceeded = False
+        self.topics, self._subscriptions, self._wait_reason = frozenset(), {}, ""
+        for monitor in self._monitors:
+            monitor.cancel()
+        if self.state is MemberState.FATAL:
+            self.state, self.error = MemberState.UNSUBSCRIBED, None
+        self._start_leaving()
+        if self.state is MemberState.LEAVING:
+            await self._left
+
+    # Reconciliation
+
+    @property
+    def commit_epoch(self) -> int | None:
+        """The epoch for a commit of the consumer's current positions, or None if it has no subscription.
+
+        After a loss, this stays `JOIN_EPOCH` until `take_lost`, so that the coordinator rejects the outdated positions
+        even if the member has rejoined and received the same partitions. Any thread may read this property.
+        """
+        if not self.subscribed:
+            return None
+        epoch = self.epoch  # It is read first, because the scheduler's thread fills `lost` before the epoch advances.
+        return JOIN_EPOCH if self.lost else epoch
+
+    def take_lost(self) -> Partitions:
+        """Returns and clears the lost partitions. Rejoins the group if `max.poll.interval.ms` was exceeded."""
+        lost, self.lost = self.lost, {}
+        if self._poll_interval_exceeded:
+            self._poll_interval_exceeded = False
+            self._join_if_wanted()
+        return lost
+
+    def to_release(self) -> Partitions:
+        """Returns the owned partitions that were revoked, or whose topic is no longer subscribed."""
+        return {partition: topic for partition, topic in self.owned.items() if not self._is_assigned(partition)}
+
+    def to_acquire(self) -> Partitions:
+        """Returns the assigned partitions that the consumer does not own yet. There are none before `take_lost`."""
+        return {
+            partition: topic
+            for partition, topic in self._assignment.items()
+            if not self.lost and topic in self.topics and partition not in self.owned
+        }
+
+    def acquire(self, partitions: Iterable[GroupPartition]) -> Partitions:
+        """Takes ownership of those partitions that are still in `to_acquire`, and returns them."""
+        available = self.to_acquire()
+        acquired = {partition: available[partition] for partition in partitions if partition in available}
+        if acquired:
+            self.owned.update(acquired)
+            self._report_owned()
+        return acquired
+
+    def release(self, partitions: Iterable[GroupPartition]) -> None:
+        """Confirms that the consumer no longer reads these partitions and has no pending commits for them.
+
+        Partitions that are not owned are ignored. A released partition that is assigned reappears in `to_acquire`.
+        """
+        released = [partition for partition in partitions if self.owned.pop(partition, None) is not None]
+        if released:
+            self._report_owned()
+            if self.to_acquire():
+                self._on_change()
+
+    def _is_assigned(self, partition: GroupPartition) -> bool:
+        return self._assignment.get(partition) in self.topics
+
+    def _report_owned(self) -> None:
+        self._must_send_owned = True
+        self._heartbeat_now()
+
+    def is_settled(self) -> bool:
+        """Returns whether the consumer owns all partitions that the group intends it to have.
+
+        An iteration with an end must not finish before this is true. Only the coordinator knows the answer, so a call
+        that returns False sends a request. `on_change` is called when it is time to call this method again.
+        """
+        if self.epoch == self._settled_epoch and not (self.lost or self.to_release() or self.to_acquire()):
+            return True
+        if self.state is MemberState.STABLE and (self._settled_check is None or self._settled_check.done):
+            self._settled_check = self._scheduler.spawn(self._check_settled())
+        return False
+
+    async def _check_settled(self) -> None:
+        epoch, topics = self.epoch, self.topics
+        try:
+            group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
+        except RayQueueError as error:  # The heartbeats receive the same error and handle it.
+            log.debug("Failed to describe group %r: %s", self.group_id, error)
+        else:
+            member = _find_member(group, self.member_id)
+            is_current = member and member.member_epoch == epoch and set(member.topics) == topics == self.topics
+            if member and is_current and group.state != "Assigning" and not _awaited_partitions(member):
+                self._settled_epoch = epoch
+        if self._settled_epoch != epoch and self.epoch == epoch:
+            await self._scheduler.sleep(SETTLED_CHECK_INTERVAL_S)
+        self._on_change()
+
+    # State transitions
+
+    def _join_if_wanted(self) -> None:
+        if self.state is MemberState.UNSUBSCRIBED and self.subscribed and not self._poll_interval_exceeded:
+            self.state = MemberState.JOINING
+            self._heartbeat_task = self._scheduler.spawn(self._stay_connected(0.0))
+
+    def _rejoin(self, reason: str, delay: float) -> None:
+        """Joins again on a new connection, because responses to earlier heartbeats may still arrive on the old one."""
+        log.warning("Lost %d partitions of group %r, because %s", len(self.owned), self.group_id, reason)
+        self._disconnect()
+        self._lose_partitions()
+        self.state = MemberState.JOINING
+        self._heartbeat_task = self._scheduler.spawn(self._stay_connected(delay))
+
+    def _start_leaving(self) -> None:
+        if self.state not in (MemberState.JOINING, MemberState.STABLE):
+            return
+        self._lose_partitions()
+        self.state, self._left = MemberState.LEAVING, Future()
+        if self._may_be_registered:
+            self._set_timer(min(LEAVE_TIMEOUT_S, self._network.request_timeout), self._finish_leaving)
+            self._heartbeat_now()
+        else:
+            self._finish_leaving()
+
+    def _finish_leaving(self) -> None:
+        self._disconnect()
+        self.state, self._may_be_registered = MemberState.UNSUBSCRIBED, False
+        self._left.set_result(None)
+        self._join_if_wanted()
+
+    def _fail(self, error: RayQueueError) -> None:
+        if self.state is MemberState.LEAVING:
+            self._finish_leaving()
+            return
+        self._disconnect()
+        self.state, self.error, self._may_be_registered = MemberState.FATAL, error, False
+        self._lose_partitions()
+
+    def _lose_partitions(self) -> None:
+        self.lost.update(self.owned)
+        self.owned, self._assignment, self.epoch = {}, {}, JOIN_EPOCH
+        self._on_change()
+
+    def _disconnect(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
+
+    def _set_timer(self, delay: float, callback: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._scheduler.call_later(delay, callback)
+
+    # Heartbeats
+
+    def _heartbeat_now(self) -> None:
+        self._heartbeat_is_urgent = True
+        self._wakeup.set_result(None)
+
+    async def _stay_connected(self, delay: float) -> None:
+        """Sends heartbeats after `delay` seconds, and follows the coordinator when it moves."""
+        while True:
+            if delay:
+                await self._scheduler.sleep(delay)
+            try:
+                await self._send_heartbeats(await self.coordinator.find())
+            except FATAL_ERRORS as error:
+                self._fail(error)
+                return
+            except RayQueueError as error:
+                self._scheduler.record_error(error)
+                delay = self._backoff(self._failures)
+                self._failures += 1
+
+    def _backoff(self, failures: int) -> float:
+        return self._network.backoff(failures - 1) if failures else 0.0
+
+    async def _send_heartbeats(self, address: GroupCoordinatorAddress) -> None:
+        """Sends heartbeats on one new connection, and raises the error that ends it."""
+        scheduler = self._scheduler
+        response_timeout = min(self._network.request_timeout, self._config.session_timeout_ms / 3000)
+        connection = self._network.connection(_endpoint(address), Channel.GROUP)
+        try:
+            if not await scheduler.wait(connection.opened, min(ATTEMPT_TIMEOUT_S, response_timeout)):
+                raise RequestTimeout(f"The group coordinator at {connection.address} did not accept the connection.")
+            stream = connection.open_stream(GROUP_HEARTBEAT, partial(self._on_response, connection))
+            connection.on_close(self._heartbeat_now)
+            self._must_send_subscription, self._unanswered_since, sent_at = True, None, -math.inf
+            while not connection.closed:
+                now = scheduler.now()
+                if self._may_send() and (self._heartbeat_is_urgent or now >= sent_at + self._heartbeat_interval):
+                    connection.send(GROUP_HEARTBEAT, self._next_heartbeat(), correlation_id=stream)
+                    sent_at = now
+                    if self._unanswered_since is None:
+                        self._unanswered_since = now
+                deadline = math.inf if self._unanswered_since is None else self._unanswered_since + response_timeout
+                if now >= deadline:
+                    raise RequestTimeout(f"The group coordinator at {connection.address} did not answer a heartbeat.")
+                if self._may_send():
+                    deadline = min(deadline, sent_at + self._heartbeat_interval)
+                self._wakeup = Future()
+                await scheduler.wait(self._wakeup, max(deadline - now, MIN_WAIT_S))
+                validate(self)
+            raise copy_error(connection.error)
+        except RayQueueError:
+            self.coordinator.mark_failed(address)
+            raise
+        finally:
+            connection.close()
+
+    def _may_send(self) -> bool:
+        """A joining member waits for its first response, because a second join would undo the assignment in it."""
+        return self.state is not MemberState.JOINING or self._unanswered_since is None
+
+    def _next_heartbeat(self) -> GroupHeartbeatRequest:
+        """Returns a heartbeat with the fields that have changed since the last one on this connection."""
+        config = self._config
+        request = GroupHeartbeatRequest(self.group_id, self.member_id, self.epoch, config.group_instance_id or "")
+        if self.state is MemberState.LEAVING:
+            request.member_epoch = LEAVE_STATIC_EPOCH if request.instance_id else LEAVE_EPOCH
+        if self._must_send_subscription:
+            request.host = socket.gethostname()
+            request.client_id = config.client_id[:MAX_NAME_CHARACTERS]
+            request.ray_process = self._ray_process
+            request.local_brokers = [one.broker_id for one in self._metadata.brokers if may_be_local_host(one.host)]
+            request.session_timeout_ms = config.session_timeout_ms
+            if config.max_poll_interval_action == "leave":
+                request.rebalance_timeout_ms = config.max_poll_interval_ms
+            request.topics = sorted(self.topics)
+            request.subscriptions = list(self._subscriptions.values())
+            request.assignor = config.partition_assignment
+        if self._must_send_subscription or self._must_send_owned:
+            request.owned = sorted(self.owned)
+        self._must_send_subscription = self._must_send_owned = self._heartbeat_is_urgent = False
+        self._may_be_registered = True
+        return request
+
+    def _on_response(self, connection: Connection, response: GroupHeartbeatResponse, _: Sequence[Any]) -> None:
+        """Handles the response to a heartbeat, or an assignment that the coordinator has pushed."""
+        if response.coordinator_epoch < self.coordinator.epoch:
+            connection.close(NotGroupCoordinator(response.message or "The group coordinator has been replaced."))
+            return
+        self.coordinator.epoch = response.coordinator_epoch
+        if response.error:
+            self._on_error(connection, from_code(response.error, response.message))
+        elif self.state is not MemberState.LEAVING:
+            self._on_success(response)
+        elif response.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
+            self._finish_leaving()
+
+    def _on_error(self, connection: Connection, error: RayQueueError) -> None:
+        if isinstance(error, FATAL_ERRORS):
+            self._fail(error)
+        elif not isinstance(error, UnknownMember | StaleMemberEpoch):
+            connection.close(error)
+        elif self.state is MemberState.LEAVING:
+            self._finish_leaving()
+        else:
+            self._rejoin(f"the coordinator fenced the member: {error}", self._backoff(self._fencings))
+            self._fencings += 1
+
+    def _on_success(self, response: GroupHeartbeatResponse) -> None:
+        assert self._heartbeat_task is not None
+        self._heartbeat_task.last_error, self._failures = None, 0
+        if self._unanswered_since is not None:
+            # The session counts from the time of sending, so that it ends here before it ends on the coordinator.
+            remaining = self._unanswered_since + self._config.session_timeout_ms / 1000 - self._scheduler.now()
+            reason = "the coordinator did not respond within session.timeout.ms."
+            self._set_timer(remaining, partial(self._rejoin, reason, 0.0))
+            self._unanswered_since = None
+        self._heartbeat_interval = min(self._config.heartbeat_interval_ms, response.heartbeat_interval_ms) / 1000
+        self._wakeup.set_result(None)
+        previous_epoch, self.epoch, self.state = self.epoch, response.member_epoch, MemberState.STABLE
+        if response.assignment is None:
+            return
+        self._fencings = 0
+        assignment = {
+            GroupPartition(topic.topic_id, number): topic.topic
+            for topic in response.assignment
+            for number in topic.partitions
+        }
+        if assignment != self._assignment or self.epoch != previous_epoch:
+            self.rebalances += assignment != self._assignment
+            self._assignment, self._must_send_owned = assignment, True
+            if not self.to_release():  # Otherwise `release` triggers the heartbeat.
+                self._heartbeat_now()
+            self._on_change()
+
+    # Monitoring
+
+    async def _monitor(self) -> None:
+        """Enforces `max.poll.interval.ms`, and logs a warning when the coordinator becomes unreachable."""
+        scheduler, poll_interval = self._scheduler, self._config.max_poll_interval_ms / 1000
+        polled_at = connected_at = scheduler.now()
+        while True:
+            await scheduler.sleep(min(MONITOR_INTERVAL_S, poll_interval / 4))
+            now = scheduler.now()
+            if self.polled or self.polling:
+                self.polled, polled_at = self.polling, now  # A call that is still waiting counts in the next check too.
+            elif now - polled_at >= poll_interval:
+                self._on_poll_interval_exceeded(now - polled_at)
+                polled_at = math.inf
+            if self._connection_error() is None:
+                connected_at = now
+            elif now - connected_at >= WARNING_DELAY_S:
+                log.warning("Failed to reach the coordinator of group %r: %s", self.group_id, self._connection_error())
+                connected_at = math.inf
+
+    def _on_poll_interval_exceeded(self, elapsed: float) -> None:
+        if self.state not in (MemberState.JOINING, MemberState.STABLE):
+            return
+        leaves, lag = self._config.max_poll_interval_action == "leave", self._describe_lag()
+        log.warning(
+            "A member of group %r has not polled for %.0f s (max.poll.interval.ms). %s%s.",
+            self.group_id,
+            elapsed,
+            "It leaves the group until the next poll" if leaves else "It keeps its partitions",
+            f" ({lag})" if lag else "",
+        )
+        if leaves:
+            self._poll_interval_exceeded = True
+            self._start_leaving()
+
+    async def _explain_waiting(self) -> None:
+        """Logs the reason when the member owns nothing for a while, or keeps waiting for `is_settled`."""
+        while True:
+            was_waiting, epoch = self._is_waiting(), self.epoch
+            await self._scheduler.sleep(EXPLANATION_INTERVAL_S if self._wait_reason else WARNING_DELAY_S / 2)
+            reason = ""
+            if was_waiting and self._is_waiting() and epoch == self.epoch:
+                try:
+                    group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
+                    reason = _explain_wait(group, self.member_id)
+                except RayQueueError as error:
+                    reason = f"the group cannot be described: {error}"
+            if reason and reason != self._wait_reason:
+                log.warning("Member %s of group %r has nothing to read: %s", self.member_id, self.group_id, reason)
+            self._wait_reason = reason
+
+    def _is_waiting(self) -> bool:
+        if self.state is not MemberState.STABLE or self.lost or self.to_acquire():
+            return False
+        return not self.owned or (self._settled_check is not None and not self._settled_check.done)
+
+    def _connection_error(self) -> RayQueueError | None:
+        task = self._heartbeat_task
+        return None if task is None or task.done else task.last_error
+
+    def describe(self) -> str:
+        """Returns the state in words, for `repr` and for error messages. Any thread may call this method."""
+        text = f"group {self.group_id!r}: {self.error or self.state.value}"
+        if self.state is MemberState.STABLE:
+            text += f" with the id {self.member_id} and {len(self.owned)} partitions in epoch {self.epoch}"
+        if error := self._connection_error():
+            return f"{text}; the coordinator is unreachable: {error}"
+        return f"{text}; {self._wait_reason}" if self._wait_reason and not self.owned else text
+
+    def validate(self) -> None:
+        """Asserts the invariants."""
+        assert (self.state is MemberState.STABLE) == (self.epoch > JOIN_EPOCH)
+        assert self.state is MemberState.STABLE or not (self.owned or self._assignment)
+        assert not (self.lost and self.owned)
+        assert (self.state is MemberState.FATAL) == (self.error is not None)
+
+
+def _endpoint(address: GroupCoordinatorAddress) -> Endpoint:
+    return Endpoint(address.broker_id, address.host, address.port, address.incarnation)
+
+
+def _pattern_key(pattern: str) -> str:
+    """Returns an id for a pattern that fits into a request and cannot be a topic name."""
+    return "^" + hashlib.sha256(pattern.encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def _find_member(group: DescribeGroupResponse, member_id: str) -> MemberDescription | None:
+    return next((member for member in group.members if member.member_id == member_id), None)
+
+
+def _awaited_partitions(member: MemberDescription) -> set[tuple[str, int]]:
+    """Returns the partitions of a member's target assignment that other members have not released yet."""
+    return set(assigned_partitions(member.target)) - set(assigned_partitions(member.assigned))
+
+
+def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
+    """Returns the reason why a member has no partitions or not all of them, or "" if there is none."""
+    member = _find_member(group, member_id)
+    if member is None:
+        return ""
+    if not member.target:
+        total = sum(len(topic.partitions) for other in group.members for topic in other.target)
+        if not total:
+            return "no subscribed topic exists"
+        return f"{len(group.members)} members share {total} partitions, so it is a standby"
+    awaited = _awaited_partitions(member)
+    owners = [
+        f"{topic}-{number} from member {other.member_id} ({other.client_id} on {other.host})"
+        for other in group.members
+        for topic, number in assigned_partitions(other.revoking)
+        if (topic, number) in awaited
+    ]
+    more = f" and {len(owners) - MAX_LISTED_ITEMS} more" if len(owners) > MAX_LISTED_ITEMS else ""
+    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}" if owners else ""

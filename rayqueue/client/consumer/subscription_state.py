@@ -1,0 +1,238 @@
+"""The topics that a consumer has subscribed to, the partitions that it reads, and its position in each of them."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.client.values.tables import TopicLayout
+from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
+from rayqueue.format.mapped import MappedLog
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition
+from rayqueue.types import TopicPartition
+
+# The reset strategy of a partition that starts at the group's committed offset.
+COMMITTED = "committed"
+
+PartitionKey = tuple[str, int]
+
+
+class Subscription:
+    """Topic names and regular expressions. A regular expression is matched at the start of a topic's name.
+
+    Args:
+        topics: Names, patterns that start with `^`, and compiled patterns.
+        exclude_internal: Whether patterns skip internal topics, such as `__consumer_offsets`.
+
+    Raises:
+        ConfigError: The list is empty, or an item is neither a name nor a valid pattern.
+    """
+
+    def __init__(self, topics: Iterable[str | re.Pattern[str]], exclude_internal: bool) -> None:
+        self.names: list[str] = []
+        self.patterns: list[re.Pattern[str]] = []
+        self._excluded = INTERNAL_TOPICS if exclude_internal else frozenset()
+        for topic in topics:
+            if isinstance(topic, re.Pattern):
+                self.patterns.append(topic)
+            elif not isinstance(topic, str) or not topic:
+                raise ConfigError(f"A topic must be a name or a '^pattern', not {topic!r}.")
+            elif topic.startswith("^"):
+                try:
+                    self.patterns.append(re.compile(topic))
+                except re.error as error:
+                    raise ConfigError(f"{topic!r} is not a regular expression: {error}") from None
+            else:
+                self.names.append(topic)
+        self.names = list(dict.fromkeys(self.names))
+        if not self.names and not self.patterns:
+            raise ConfigError("subscribe() requires at least one topic. To end a subscription, call unsubscribe().")
+
+    def expressions(self) -> list[str]:
+        """Returns the names and the text of the patterns."""
+        return [*self.names, *(pattern.pattern for pattern in self.patterns)]
+
+    def needed_metadata(self) -> list[str] | None:
+        """Returns the topics whose metadata the subscription needs, or None for all topics."""
+        return None if self.patterns else self.names
+
+    def pattern_matches(self, names: Iterable[str]) -> dict[str, list[str]]:
+        """Returns the matching topic names for the text of each pattern."""
+        candidates = [name for name in names if name not in self._excluded]
+        return {pattern.pattern: list(filter(pattern.match, candidates)) for pattern in self.patterns}
+
+    def partitions(self, topics: dict[str, TopicInfo]) -> dict[PartitionKey, TopicInfo]:
+        """Returns all existing partitions of the subscribed topics, in sorted order."""
+        names = {*self.names, *(name for matches in self.pattern_matches(topics).values() for name in matches)}
+        return {
+            (name, number): topics[name]
+            for name in sorted(names & topics.keys())
+            for number in range(len(topics[name].partitions))
+        }
+
+
+class TopicPartitionState:
+    """The state of one assigned partition. A recreated topic gets new states, because its id differs.
+
+    Attributes:
+        position: The offset of the next record to return, or None until `reset` has been resolved.
+        reset: How to find the position: `COMMITTED` or a value of `auto.offset.reset`. None if there is a position.
+        consumed_epoch: The leader epoch of the last returned record, or -1.
+        end: The offset at which the current iteration stops, or None.
+        paused: Whether the user has paused the partition.
+        revoking: Whether the partition is being given up. The consumer returns no more of its records.
+        error: The error that every poll raises until the user seeks.
+
+        stored: The offset from `store_offsets`, or None.
+        committed: The offset that is known to be committed, or None while a commit is pending or after it has failed.
+        last_commit: The latest commit that was queued.
+        explicit_commit: The offset of the user's latest commit, or None after a seek. Automatic commits never go below
+            it.
+        committed_on_revoke: Whether `on_revoke` has committed the final offset.
+
+        leader_epoch: The newest leader epoch that the consumer has seen, or -1. Older leaders may lack records that
+            it has already returned, so it does not read from them (KIP-320).
+        high_watermark: The latest high watermark from the replica, or -1.
+        log_start: The latest log start offset from the replica, or -1.
+        session: The fetch session with a subscription for this partition, or None.
+        subscription_id: The id of that subscription.
+        lookup: The leader that is looking up the position, in a tuple that identifies the request, or None.
+        current: The fetch that contains the position, once decoding has begun.
+        fetches: The received fetches after `current`, in offset order.
+        charged_bytes: The part of `fetches` that counts against the session's credit.
+        mapped_log: The replica's files, if the consumer maps them.
+        mapped_end: The offset up to which `mapped_log` can be read.
+        unmappable_epoch: The leader epoch in which mapping has failed, or -1.
+        verifying: Whether the leader is checking a batch that arrived corrupt.
+        verified_offset: The offset of the last batch that the leader has found valid, or None.
+    """
+
+    def __init__(self, layout: TopicLayout, partition: int) -> None:
+        self.layout = layout
+        self.topic = layout.topic
+        self.topic_id = layout.topic_id
+        self.partition = partition
+        self.key = (self.topic, partition)
+
+        self.position: int | None = None
+        self.reset: str | None = None
+        self.consumed_epoch = -1
+        self.end: int | None = None
+        self.paused = False
+        self.revoking = False
+        self.error: RayQueueError | None = None
+
+        self.stored: CommittedOffset | None = None
+        self.committed: int | None = None
+        self.last_commit: CommittedOffset | None = None
+        self.explicit_commit: int | None = None
+        self.committed_on_revoke = False
+
+        self.leader_epoch = -1
+        self.high_watermark = -1
+        self.log_start = -1
+        self.session: Any = None
+        self.subscription_id = 0
+        self.lookup: tuple[Endpoint] | None = None
+        self.current: CompletedFetch | None = None
+        self.fetches: deque[CompletedFetch] = deque()
+        self.charged_bytes = 0
+        self.mapped_log: MappedLog | None = None
+        self.mapped_end = -1
+        self.unmappable_epoch = -1
+        self.verifying = False
+        self.verified_offset: int | None = None
+
+    def __repr__(self) -> str:
+        return f"{self.topic}-{self.partition}"
+
+    @property
+    def group_partition(self) -> GroupPartition:
+        return GroupPartition(self.topic_id, self.partition)
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the position has reached the end of the current iteration."""
+        return self.end is not None and self.position is not None and self.position >= self.end
+
+    def offset_to_commit(self, offset: int) -> CommittedOffset:
+        return CommittedOffset(self.topic_id, self.partition, offset, self.consumed_epoch)
+
+
+class SubscriptionState:
+    """The subscription, the assigned partitions, and the records that the application may still be processing.
+
+    Records count as processed when the application asks for more or commits them. A pause, a seek or the end of a loop
+    does not change that.
+
+    Attributes:
+        subscription: The subscription, or None if there is none or the partitions are assigned manually.
+        assignment: The assigned partitions.
+        returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
+            starts with a new, empty dict.
+        create_layout: Returns the columns of a topic. The console replaces it to read only storage types.
+    """
+
+    def __init__(self, allow_pickle: bool = False) -> None:
+        self.create_layout: Callable[[TopicInfo], TopicLayout] = partial(TopicLayout, allow_pickle=allow_pickle)
+        self.subscription: Subscription | None = None
+        self.assignment: dict[PartitionKey, TopicPartitionState] = {}
+        self.returned: dict[TopicPartitionState, int] = {}
+        self._commits_of_result: tuple[object, dict[TopicPartitionState, int]] = (None, {})
+        self._layouts: dict[str, TopicLayout] = {}
+
+    def add(self, topic: TopicInfo, partition: int) -> TopicPartitionState:
+        """Adds a partition that has no position yet."""
+        layout = self._layouts.get(topic.name)
+        if layout is None or layout.topic_id != topic.topic_id:
+            layout = self._layouts[topic.name] = self.create_layout(topic)
+        state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
+        return state
+
+    def remove(self, states: Iterable[TopicPartitionState]) -> None:
+        for state in states:
+            del self.assignment[state.key]
+        topics = {topic for topic, _ in self.assignment}
+        self._layouts = {name: layout for name, layout in self._layouts.items() if name in topics}
+
+    def is_assigned(self, state: TopicPartitionState) -> bool:
+        return self.assignment.get(state.key) is state
+
+    def get(self, partition: TopicPartition) -> TopicPartitionState:
+        """Returns an assigned partition, or raises `UnknownTopicOrPartition`."""
+        state = self.assignment.get((partition.topic, partition.partition))
+        if state is None:
+            raise UnknownTopicOrPartition(
+                f"{partition.topic}-{partition.partition} is not assigned to this consumer. Assign it, or subscribe "
+                "and poll first."
+            )
+        return state
+
+    def select(self, partitions: Iterable[TopicPartition] | None) -> list[TopicPartitionState]:
+        """Returns the given assigned partitions, or all of them in sorted order."""
+        if partitions is None:
+            return [self.assignment[key] for key in sorted(self.assignment)]
+        return [self.get(partition) for partition in partitions]
+
+    def record_explicit_commit(self, state: TopicPartitionState, offset: int, result: object) -> None:
+        """Notes that the user has committed `offset` while `result` was the value of `returned`."""
+        state.explicit_commit = offset
+        if result is self.returned:
+            if self._commits_of_result[0] is not result:
+                self._commits_of_result = result, {}
+            self._commits_of_result[1][state] = offset
+
+    def processed_offset(self, state: TopicPartitionState) -> int | None:
+        """Returns the position without those records of the latest result that the user has not committed."""
+        first = self.returned.get(state)
+        if first is None or state.position is None:
+            return state.position
+        result, commits = self._commits_of_result
+        committed = commits.get(state, first) if result is self.returned else first
+        return min(state.position, max(first, committed))

@@ -1,0 +1,427 @@
+"""The network client: connections, handshakes, correlation ids, request deadlines and backoff.
+
+This module does no I/O. A `Connection` receives bytes from its `Transport` and passes frames to it. The drivers in
+`client.drivers` implement transports with sockets, and tests implement them in memory.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
+import pyarrow as pa
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.client.network.scheduler import Future, Operation, Scheduler, Timer
+from rayqueue.config.clients import CommonConfig
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClientClosed,
+    ClusterMismatch,
+    ProtocolError,
+    RayQueueError,
+    RequestTimeout,
+    from_code,
+)
+from rayqueue.net import framing
+from rayqueue.net.addresses import format_address
+from rayqueue.net.framing import (
+    NO_CLIENT_ID,
+    REQUEST_HEADER,
+    RESPONSE_HEADER,
+    RESPONSE_HEADER_END,
+    SIZE,
+    SMALL_FRAME_BYTES,
+    Buffer,
+)
+from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeRequest, HandshakeResponse, encode, malformed
+from rayqueue.protocol.controller import Endpoint
+
+log = logging.getLogger("rayqueue.client")
+
+T = TypeVar("T")
+
+# Receives a response and its buffers. After a failure, it receives the error instead of the response.
+ResponseHandler = Callable[[Any, Sequence[Buffer]], None]
+
+MAX_HANDSHAKE_BYTES = 64 * 1024
+# An operation can retry for a minute, for example with a wrong address. It logs the reason after this time.
+RETRY_WARNING_S = 3.0
+
+
+class Channel(enum.Enum):
+    """The purpose of a connection. Each purpose has its own, so that record batches never delay other requests."""
+
+    CONTROL = "control"
+    PRODUCE = "produce"
+    FETCH = "fetch"
+    GROUP = "group"
+
+
+class Security(NamedTuple):
+    """How a client authenticates. The fields correspond to `token`, `security.protocol` and the `ssl.*` settings."""
+
+    token: str | None = None
+    tls: bool = False
+    ca_location: str | None = None
+    certificate_location: str | None = None
+    key_location: str | None = None
+
+
+class Transport(Protocol):
+    """The byte stream of a connection.
+
+    Attributes:
+        is_local: Whether both ends have the same address, which suggests that the server runs on this host.
+        unsent_bytes: The number of bytes that `write` has accepted but not sent yet.
+        in_foreground: Whether the thread in `Consumer.poll` reads the stream.
+    """
+
+    is_local: bool
+    unsent_bytes: int
+    in_foreground: bool
+
+    def write(self, pieces: list[Buffer]) -> None:
+        """Sends bytes without blocking. A failure closes the connection in a later callback."""
+
+    def read(self) -> None:
+        """Passes the bytes that have arrived to the connection, without blocking."""
+
+    def read_in_foreground(self) -> None:
+        """Leaves reading to the thread that waits in `Consumer.poll`, which saves a thread switch for each record."""
+
+    def close(self) -> None:
+        """Closes the stream and discards unsent bytes."""
+
+
+class Connection:
+    """A connection to one server. Requests may overlap, and are queued until the handshake has completed.
+
+    A request that exceeds its deadline closes the connection. Closing fails all pending requests.
+
+    Attributes:
+        endpoint: The server. If it has an incarnation, the handshake verifies that.
+        channel: The purpose of the connection.
+        ready: Whether the handshake has completed and the connection is still open.
+        closed: Whether the connection has been closed.
+        error: The reason why the connection was closed.
+        opened: Completes after the handshake, or fails with `error`.
+        handshake: The server's response to the handshake.
+        pending: The requests that await a response, by correlation id.
+        receive_buffer: The memory into which the transport must read next.
+    """
+
+    def __init__(self, network: NetworkClient, endpoint: Endpoint, channel: Channel) -> None:
+        self.endpoint = endpoint
+        self.channel = channel
+        self.address = format_address(endpoint.host, endpoint.port)
+        self.ready = False
+        self.closed = False
+        self.error: RayQueueError = BrokerNotAvailable(f"The connection to {self.address} was closed.")
+        self.opened: Future[None] = Future()
+        self.handshake: HandshakeResponse
+        self.pending: dict[int, tuple[Api[Any, Any], ResponseHandler, float]] = {}
+        self._network = network
+        self._scheduler = network.scheduler
+        self._streams: dict[int, tuple[Api[Any, Any], ResponseHandler]] = {}
+        self._queued: list[tuple[Api[Any, Any], list[Buffer]]] = []
+        self._close_callbacks: list[Callable[[], None]] = []
+        self._correlation_id = 0
+        self._timer: Timer | None = None
+
+        self._max_frame_bytes = MAX_HANDSHAKE_BYTES
+        self._buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
+        self._filled = 0
+        self._large_frame: memoryview | None = None
+        self.receive_buffer = self._buffer
+
+        self.transport = network.open_transport(self)
+        self._send_handshake()
+
+    def __repr__(self) -> str:
+        return f"Connection({self.address}, {self.channel.value})"
+
+    # Sending
+
+    def send(
+        self,
+        api: Api[Any, Any],
+        request: Any,
+        on_response: ResponseHandler | None = None,
+        timeout: float = 0.0,
+        buffers: Sequence[Buffer] = (),
+        correlation_id: int = 0,
+    ) -> None:
+        """Sends a request without blocking.
+
+        Args:
+            api: The RPC.
+            request: The request message.
+            on_response: Called exactly once, and never during this call. None sends a request that has no response.
+            timeout: The time that the server has to respond, in seconds.
+            buffers: The Arrow IPC messages of the request.
+            correlation_id: The id of a stream, for its further requests.
+        """
+        if self.closed:
+            if on_response is not None:
+                self._scheduler.call_soon(partial(on_response, self.error, ()))
+            return
+        if on_response is not None:
+            correlation_id = self._correlation_id = self._correlation_id % framing.MAX_CORRELATION_ID + 1
+        header = REQUEST_HEADER.pack(api.key, api.version, correlation_id, NO_CLIENT_ID)
+        frame = framing.build_frame(header, encode(request), buffers)
+        if on_response is not None:
+            deadline = self._scheduler.now() + timeout
+            self.pending[correlation_id] = api, on_response, deadline
+            if self._timer is None or deadline < self._timer.deadline:
+                self._check_deadlines_at(deadline)
+        if self.ready:
+            self.transport.write(frame)
+        else:
+            self._queued.append((api, frame))
+
+    async def call(self, api: Api[Any, T], request: Any, timeout: float) -> T:
+        """Sends a request and returns its response.
+
+        Raises:
+            RequestTimeout: No response arrived within `timeout` seconds. The request may have taken effect.
+            BrokerNotAvailable: The connection closed. The request may have taken effect.
+            RayQueueError: The server responded with this error.
+        """
+        if self.ready:
+            framing.check_version(api, self.handshake)
+        outcome: Future[Any] = Future()
+        self.send(api, request, lambda response, _: outcome.set_result(response), timeout)
+        response = await outcome
+        if isinstance(response, RayQueueError):
+            raise copy_error(response)
+        return response
+
+    def open_stream(self, api: Api[Any, Any], on_response: ResponseHandler) -> int:
+        """Returns the correlation id for the requests of a streaming RPC.
+
+        `on_response` receives every response with that id, but no errors. An error response closes the connection.
+        """
+        self._correlation_id += 1
+        self._streams[self._correlation_id] = api, on_response
+        return self._correlation_id
+
+    def _send_handshake(self) -> None:
+        network, endpoint = self._network, self.endpoint
+        request = HandshakeRequest(network.security.token or "", incarnation=endpoint.incarnation)
+        deadline = self._scheduler.now() + network.config.socket_connection_setup_timeout_ms / 1000
+        self._correlation_id = 1
+        self.pending[1] = HANDSHAKE, self._on_handshake, deadline
+        self._check_deadlines_at(deadline)
+        header = framing.handshake_header(1, network.config.client_id)
+        self.transport.write(framing.build_frame(header, encode(request)))
+
+    def _on_handshake(self, response: HandshakeResponse | RayQueueError, _: Sequence[Buffer]) -> None:
+        if isinstance(response, ClusterMismatch) and self.endpoint.incarnation:
+            # During a failover, a new process listens on the port before the metadata names it.
+            response = BrokerNotAvailable(f"Another process now listens on {self.address}.")
+        if isinstance(response, RayQueueError):
+            self.close(response)
+            return
+        self.handshake, self.ready = response, True
+        self._max_frame_bytes = framing.MAX_FRAME_BYTES
+        queued, self._queued = self._queued, []
+        for api, frame in queued:
+            framing.check_version(api, response)
+            self.transport.write(frame)
+        self.opened.set_result(None)
+
+    def _check_deadlines_at(self, deadline: float) -> None:
+        """Sets the connection's only timer. It is not reset for each response, so most requests need no timer."""
+        previous = self._timer
+        self._timer = self._scheduler.call_later(deadline - self._scheduler.now(), self._check_deadlines)
+        if previous is not None:
+            previous.cancel()
+
+    def _check_deadlines(self) -> None:
+        self._timer = None
+        if not self.pending:
+            return
+        api, _, deadline = min(self.pending.values(), key=lambda request: request[2])
+        if deadline > self._scheduler.now():
+            self._check_deadlines_at(deadline)
+        elif self.ready:
+            self.close(RequestTimeout(f"{self.address} did not respond to the {api.name} request in time."))
+        else:
+            self.close(BrokerNotAvailable(f"Failed to connect to {self.address}: the connection timed out."))
+
+    # Receiving
+
+    def bytes_received(self, count: int) -> None:
+        """Handles `count` new bytes at the start of `receive_buffer`.
+
+        Small frames are parsed in place. A large frame is read directly into its own memory, so that its record
+        batches are never copied.
+
+        Raises:
+            RayQueueError: The server violated the protocol or failed a stream. The transport closes the connection.
+        """
+        if self._large_frame is not None:
+            self.receive_buffer = self.receive_buffer[count:]
+            if not self.receive_buffer:
+                frame, self._large_frame, self.receive_buffer = self._large_frame, None, self._buffer
+                self._handle_frame(frame, False)
+            return
+        buffer, start, end = self._buffer, 0, self._filled + count
+        while end - start >= SIZE.size and not self.closed:
+            (size,) = SIZE.unpack_from(buffer, start)
+            if not RESPONSE_HEADER.size <= size <= self._max_frame_bytes:
+                raise ProtocolError(
+                    f"{self.address} is not a rayqueue server of this version. Run `rayqueue status` to see the "
+                    "cluster's address, which differs from Ray's."
+                )
+            size += SIZE.size
+            if size > len(buffer):
+                self._large_frame = memoryview(pa.allocate_buffer(size)).cast("B")
+                self._large_frame[: end - start] = buffer[start:end]
+                self._filled, self.receive_buffer = 0, self._large_frame[end - start :]
+                return
+            if start + size > end:
+                break
+            start += size
+            self._handle_frame(buffer[start - size : start], True)
+        self._filled = end - start
+        if self._filled and start:
+            buffer[: self._filled] = buffer[start:end]
+        self.receive_buffer = buffer[self._filled :] if self._filled else buffer
+
+    def _handle_frame(self, frame: memoryview, copy: bool) -> None:
+        correlation_id, code = RESPONSE_HEADER.unpack_from(frame, SIZE.size)
+        message, buffers = framing.split_body(frame, RESPONSE_HEADER_END, copy)
+        request = self.pending.get(correlation_id)
+        receiver = request or self._streams.get(correlation_id)
+        if code:
+            response = from_code(code, str(message, "utf-8", "replace"))
+            if request is None:
+                raise response
+        elif receiver is None:
+            raise ProtocolError(f"{self.address} responded to the unknown request {correlation_id}.")
+        else:
+            try:
+                response = receiver[0].decode_response(message)
+            except (msgspec.DecodeError, UnicodeDecodeError) as error:
+                raise malformed(receiver[0].response, error) from error
+        if request is not None:
+            del self.pending[correlation_id]
+        receiver[1](response, buffers)  # type: ignore[index]
+
+    # Closing
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` once after the connection has closed and its pending requests have failed."""
+        if self.closed:
+            self._scheduler.call_soon(callback)
+        else:
+            self._close_callbacks.append(callback)
+
+    def close(self, error: RayQueueError | None = None) -> None:
+        """Closes the connection and fails its pending requests in order. Call it only on the scheduler."""
+        if self.closed:
+            return
+        self.closed, self.ready = True, False
+        self.error = error or self.error
+        self.transport.close()
+        self._network.connections.pop((self.endpoint, self.channel), None)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._streams.clear()
+        self._queued.clear()
+        self._large_frame, self.receive_buffer = None, self._buffer
+        self.opened.set_exception(self.error)
+        pending, self.pending = self.pending, {}
+        for _, on_response, _ in pending.values():
+            on_response(self.error, ())
+        callbacks, self._close_callbacks = self._close_callbacks, []
+        for callback in callbacks:
+            callback()
+
+
+class NetworkClient:
+    """Holds all connections of one client.
+
+    Args:
+        config: The client's settings.
+        scheduler: The client's scheduler.
+        open_transport: Starts connecting, and returns a transport that accepts writes immediately.
+        security: The credentials. Discovery through Ray may replace them before the first connection.
+        seed: Makes the backoff and the choice of brokers reproducible.
+
+    Attributes:
+        request_timeout: `request.timeout.ms` in seconds.
+    """
+
+    def __init__(
+        self,
+        config: CommonConfig,
+        scheduler: Scheduler,
+        open_transport: Callable[[Connection], Transport],
+        security: Security = Security(),  # noqa: B008
+        seed: int | None = None,
+    ) -> None:
+        self.config = config
+        self.scheduler = scheduler
+        self.open_transport = open_transport
+        self.security = security
+        self.random = random.Random(seed)
+        self.request_timeout = config.request_timeout_ms / 1000
+        self.connections: dict[tuple[Endpoint, Channel], Connection] = {}
+        self._warned_about_retries = False
+
+    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> Connection:
+        """Returns the open connection to a server, or starts a new one. Call it only on the scheduler."""
+        found = self.connections.get((endpoint, channel))
+        if found is None:
+            found = self.connections[endpoint, channel] = Connection(self, endpoint, channel)
+        return found
+
+    async def call(self, endpoint: Endpoint, api: Api[Any, T], request: Any, timeout: float | None = None) -> T:
+        """Sends one request, as `Connection.call` does. The default timeout is `request.timeout.ms`."""
+        return await self.connection(endpoint).call(api, request, timeout or self.request_timeout)
+
+    def backoff(self, failures: int) -> float:
+        """Returns the seconds to wait before a retry. The time doubles with each earlier failure (KIP-580)."""
+        base_ms = doubled(self.config.retry_backoff_ms, failures, self.config.retry_backoff_max_ms)
+        return base_ms * self.random.uniform(0.8, 1.2) / 1000
+
+    async def retry(self, attempt: Callable[[], Operation[T]]) -> T:
+        """Repeats an operation with backoff until it succeeds, fails with a permanent error, or is cancelled."""
+        scheduler = self.scheduler
+        started, failures = scheduler.now(), 0
+        while True:
+            try:
+                result = await attempt()
+            except RayQueueError as error:
+                if not error.retriable:
+                    raise
+                scheduler.record_error(error)
+                if not self._warned_about_retries and scheduler.now() - started > RETRY_WARNING_S:
+                    self._warned_about_retries = True
+                    log.warning("Still retrying after an error: %s", error)
+            else:
+                self._warned_about_retries = False
+                return result
+            await scheduler.sleep(self.backoff(failures))
+            failures += 1
+
+    def close(self) -> None:
+        """Closes all connections."""
+        while self.connections:
+            next(iter(self.connections.values())).close(ClientClosed("The client is closed. Create a new one."))
+
+
+def copy_error(error: RayQueueError) -> RayQueueError:
+    """Returns a new exception with the same content, so that raising it repeatedly does not extend one traceback."""
+    copy = type(error)(*error.args)
+    copy.__dict__.update(error.__dict__)
+    copy.__cause__ = error.__cause__
+    return copy

@@ -1,0 +1,128 @@
+"""Finds a cluster through Ray, for clients whose `bootstrap.servers` is `auto`.
+
+This is the only module through which a client reaches Ray. It imports Ray on first use, so a client with explicit
+addresses does not need it.
+
+Ray's gRPC connections do not survive `fork`. A forked child therefore uses the results that its parent has cached.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from typing import NamedTuple
+
+from rayqueue._internal.fork_detection import has_inherited_ray_connection
+from rayqueue.client.network.client import Security
+from rayqueue.config import settings
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.clients import CommonConfig
+from rayqueue.errors import ClusterNotRunning, ConfigError
+from rayqueue.protocol.groups import RayProcess
+
+
+class _Location(NamedTuple):
+    cluster_id: str
+    bootstrap_servers: str
+    token: str | None
+    broker_config: BrokerConfig
+
+
+# The most recent location of each cluster, by name.
+_locations: dict[str, _Location] = {}
+# The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
+_inherited: dict[str, _Location] = {}
+# A lookup that has connected to Ray disconnects at its end, which would break a concurrent lookup.
+_lookup_lock = threading.Lock()
+
+
+def configured_security(config: CommonConfig) -> Security:
+    """Returns the credentials from a client's settings and from `RAYQUEUE_TOKEN`."""
+    token = config.token or settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
+    return Security(
+        token,
+        config.security_protocol == "SSL",
+        config.ssl_ca_location,
+        config.ssl_certificate_location,
+        config.ssl_key_location,
+    )
+
+
+def discover(config: CommonConfig) -> tuple[str, Security]:
+    """Returns the bootstrap servers and the credentials for `config.cluster`. This call can block for seconds.
+
+    The client's own token and CA file take precedence over the cluster's. A client that asks for TLS never falls back
+    to plaintext.
+
+    Raises:
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
+        BrokerNotAvailable: The cluster has no active coordinator.
+        ConfigError: The client has TLS settings, and the cluster does not use TLS.
+    """
+    _, servers, token, broker_config = _inherited.get(config.cluster) or _ask_ray(config.cluster)
+    own = configured_security(config)
+    uses_tls = broker_config.security_protocol == "SSL"
+    if not uses_tls and (own.tls or own.ca_location or own.certificate_location):
+        raise ConfigError(
+            f"The client has TLS settings, but the cluster {config.cluster!r} does not use TLS. Start the cluster with "
+            "security.protocol=SSL, or omit the settings."
+        )
+    ca_location = own.ca_location
+    if ca_location is None and os.access(broker_config.ssl_ca_location or "", os.R_OK):
+        ca_location = broker_config.ssl_ca_location
+    return servers, own._replace(token=own.token or token, tls=uses_tls, ca_location=ca_location)
+
+
+def _ask_ray(name: str) -> _Location:
+    if has_inherited_ray_connection():
+        raise ClusterNotRunning(
+            f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
+            f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
+        )
+    from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session  # Importing Ray takes a second.
+
+    ray_actors.check_cluster_name(name)
+    with _lookup_lock, ray_session.attached():
+        overview = lifecycle.overview(name)
+    return remember(
+        name, overview.metadata.cluster_id, overview.bootstrap_servers, overview.options.token, overview.options.config
+    )
+
+
+def current_ray_process() -> RayProcess:
+    """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
+    if sys.modules.get("ray") is None or has_inherited_ray_connection():
+        return RayProcess()
+    from rayqueue.actors.deployment import ray_session
+
+    return RayProcess(*ray_session.job_and_actor_ids())
+
+
+def remember(
+    name: str, cluster_id: str, bootstrap_servers: str, token: str | None, broker_config: BrokerConfig
+) -> _Location:
+    """Caches the location of a cluster for forked children and for `latest_servers`."""
+    _inherited.pop(name, None)
+    location = _locations[name] = _Location(cluster_id, bootstrap_servers, token, broker_config)
+    return location
+
+
+def latest_servers(name: str, cluster_id: str) -> str:
+    """Returns the bootstrap servers that this process saw last, or "". It does not call Ray and does not block."""
+    location = _locations.get(name)
+    return location.bootstrap_servers if location and location.cluster_id == cluster_id else ""
+
+
+def forget(name: str) -> None:
+    """Removes a cluster that is shutting down from the cache."""
+    _locations.pop(name, None)
+
+
+def _after_fork_in_child() -> None:
+    global _lookup_lock
+    _lookup_lock = threading.Lock()
+    _inherited.update(_locations)
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

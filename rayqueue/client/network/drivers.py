@@ -1,0 +1,1073 @@
+"""The I/O drivers, which connect a client's scheduler and network client to sockets and a clock.
+
+`BlockingDriver` has one I/O thread, and `AsyncioDriver` uses the caller's event loop. Both use the same non-blocking
+sockets, so a stalled server never delays the traffic to other servers.
+
+Three rules keep a blocking client consistent under threads, signals and finalizers:
+
+* Operations run on the I/O thread, and the caller only waits. A `KeyboardInterrupt` cancels the operation.
+* The record path runs on the caller's thread, under `lock` and with `Scheduler.busy` set. If it is interrupted, the
+  I/O thread runs the client's recovery callbacks.
+* A signal handler or a finalizer can run while its thread holds the lock. Such a caller must not wait for the I/O
+  thread. It checks `can_wait`, and queues its work with `submit`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import errno
+import logging
+import math
+import multiprocessing
+import multiprocessing.util
+import os
+import queue
+import selectors
+import socket
+import ssl
+import sys
+import threading
+import time
+import traceback
+import weakref
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+
+from rayqueue.client.network.client import Channel, Connection, NetworkClient, Security
+from rayqueue.client.network.discovery import configured_security, discover, latest_servers
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, Scheduler, Task
+from rayqueue.config.clients import CommonConfig
+from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
+from rayqueue.net import framing
+from rayqueue.net.connection import untrusted_certificate
+from rayqueue.net.framing import Buffer
+
+log = logging.getLogger("rayqueue.client")
+
+T = TypeVar("T")
+
+# A signal does not always end a wait, because it can arrive just before the wait or on another thread. Callers
+# therefore wait in slices of this length, after which Python runs the pending signal handlers.
+WAIT_SLICE_S = 0.25
+# The time after an operation's timeout at which the caller stops waiting for a blocked I/O thread.
+TIMEOUT_MARGIN_S = 1.0
+
+MAX_PIECES_PER_SEND = 512  # The kernel's limit is 1,024.
+MAX_READS_PER_EVENT = 64
+_NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class SocketTransport:
+    """A non-blocking TCP socket with optional TLS. It implements `network.Transport`.
+
+    `read` and `write` may run on the caller's thread, so they leave all other work to the scheduler.
+
+    Attributes:
+        sock: The current socket, or None before connecting and after closing.
+        in_foreground: Whether the thread in `Consumer.poll` reads the socket.
+    """
+
+    def __init__(self, driver: Driver, connection: Connection) -> None:
+        self.sock: socket.socket | None = None
+        self.is_local = False
+        self.unsent_bytes = 0
+        self.in_foreground = False
+        self._driver = driver
+        self._connection = connection
+        self._tls = False
+        self._open = False
+        self._unsent: deque[Buffer] = deque()
+        self._socket_ready: Future[None] = Future()
+        driver.add(self)
+        self._connecting = driver.scheduler.spawn(self._connect())
+
+    # Connecting
+
+    async def _connect(self) -> None:
+        connection = self._connection
+        try:
+            context = await self._driver.tls_context()
+            await self._connect_socket()
+            if context is not None:
+                await self._start_tls(context)
+        except ssl.SSLCertVerificationError as error:
+            self._fail(untrusted_certificate(connection.address, error))
+        except RayQueueError as error:
+            self._fail(error)
+        except (OSError, UnicodeError) as error:
+            hint = " Check that the cluster uses TLS, or omit security.protocol." if self._tls else ""
+            self._fail(BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}.{hint}"))
+        else:
+            self._open = True
+            self._flush()
+
+    async def _connect_socket(self) -> None:
+        """Tries each address of the host until one accepts the connection."""
+        endpoint = self._connection.endpoint
+        resolve = partial(socket.getaddrinfo, endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        try:
+            addresses = resolve(flags=socket.AI_NUMERICHOST)
+        except socket.gaierror:
+            addresses = await self._driver.run_blocking(resolve)
+        code = errno.EADDRNOTAVAIL
+        for family, kind, protocol, _, address in addresses:
+            self._close_socket()
+            try:
+                self.sock = sock = socket.socket(family, kind, protocol)
+            except OSError as error:  # For example, the name has an IPv6 address, and the kernel lacks IPv6.
+                code = error.errno or code
+                continue
+            sock.setblocking(False)
+            code = sock.connect_ex(address)
+            if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):
+                await self._until_ready(selectors.EVENT_WRITE)
+                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if not code:
+                # A healthy leader may stop reading produce requests, so their unacknowledged bytes prove nothing.
+                framing.configure_socket(sock, detect_unacknowledged=self._connection.channel is not Channel.PRODUCE)
+                self.is_local = sock.getsockname()[0] == sock.getpeername()[0]
+                return
+        raise OSError(code, os.strerror(code))
+
+    async def _start_tls(self, context: ssl.SSLContext) -> None:
+        assert self.sock is not None
+        self._driver.watch(self, 0)
+        host = self._connection.endpoint.host
+        self.sock = sock = context.wrap_socket(self.sock, server_hostname=host, do_handshake_on_connect=False)
+        self._tls = True
+        while True:
+            try:
+                return sock.do_handshake()
+            except ssl.SSLWantReadError:
+                await self._until_ready(selectors.EVENT_READ)
+            except ssl.SSLWantWriteError:
+                await self._until_ready(selectors.EVENT_WRITE)
+
+    async def _until_ready(self, events: int) -> None:
+        self._socket_ready = Future()
+        self._driver.watch(self, events)
+        await self._socket_ready
+
+    # Reading and writing
+
+    def handle_events(self, events: int) -> None:
+        """Handles the `selectors` events of the socket."""
+        if not self._open:
+            self._driver.watch(self, 0)
+            self._socket_ready.set_result(None)
+            return
+        if events & selectors.EVENT_WRITE:
+            self._flush()
+        if events & selectors.EVENT_READ:
+            self.read()
+
+    def read(self) -> None:
+        connection, sock, reads = self._connection, self.sock, 0
+        try:
+            while self._open:
+                buffer = connection.receive_buffer
+                count = sock.recv_into(buffer)  # type: ignore[union-attr]
+                if not count:
+                    raise BrokerNotAvailable(f"{connection.address} closed the connection.")
+                drained = count < min(len(buffer), framing.SMALL_FRAME_BYTES)  # More follows a large read.
+                connection.bytes_received(count)
+                reads += 1
+                if self._tls:
+                    # TLS returns one record for each call, and the selector does not report decrypted bytes.
+                    if reads >= 4 * MAX_READS_PER_EVENT and not sock.pending():  # type: ignore[union-attr]
+                        return
+                elif drained or reads >= MAX_READS_PER_EVENT:
+                    return
+        except _WOULD_BLOCK:
+            return
+        except RayQueueError as error:
+            self._fail(error)
+        except OSError as error:
+            if error.errno is None:
+                raise  # A signal handler raised this exception, for example a `TimeoutError`.
+            self._lost(error)
+
+    def write(self, pieces: list[Buffer]) -> None:
+        was_idle = not self._unsent
+        self._unsent.extend(pieces)
+        self.unsent_bytes += sum(map(len, pieces))
+        if was_idle and self._open:
+            self._send()
+            if self._unsent:
+                self._driver.scheduler.call_soon(self._flush)
+
+    def _send(self) -> None:
+        sock, unsent = self.sock, self._unsent
+        assert sock is not None
+        try:
+            while unsent:
+                if self._tls or len(unsent) == 1:
+                    sent = sock.send(unsent[0], 0 if self._tls else _NO_SIGNAL)
+                else:
+                    sent = sock.sendmsg(list(islice(unsent, MAX_PIECES_PER_SEND)), (), _NO_SIGNAL)
+                self.unsent_bytes -= sent
+                while unsent and sent >= len(unsent[0]):
+                    sent -= len(unsent.popleft())
+                if sent:
+                    unsent[0] = memoryview(unsent[0])[sent:]
+        except _WOULD_BLOCK:
+            return
+        except OSError as error:
+            if error.errno is None:
+                raise  # A signal handler raised this exception.
+            self._lost(error)
+
+    def _flush(self) -> None:
+        """Sends what the socket accepts, and watches the socket for the rest."""
+        if self._open:
+            self._send()
+        if self._open:
+            reading = 0 if self.in_foreground else selectors.EVENT_READ
+            self._driver.watch(self, reading | (selectors.EVENT_WRITE if self._unsent else 0))
+
+    def read_in_foreground(self) -> None:
+        self.in_foreground = self._driver.add_foreground(self)
+        self._flush()
+
+    # Closing
+
+    def _lost(self, error: OSError) -> None:
+        self._fail(BrokerNotAvailable(f"Lost the connection to {self._connection.address}: {error}"))
+
+    def _fail(self, error: RayQueueError) -> None:
+        if self._open and not self._tls and not self._connection.opened.done:
+            # A TLS server closes the connection or sends an alert when it receives a plaintext handshake.
+            error = type(error)(f"{str(error).rstrip('.')}. If the cluster uses TLS, set security.protocol=SSL.")
+        self._driver.scheduler.call_soon(partial(self._connection.close, error))
+        self._open = False
+
+    def close(self) -> None:
+        self._open = False
+        self._unsent.clear()
+        self.unsent_bytes = 0
+        self._connecting.cancel()
+        self._driver.remove(self)
+        self._close_socket()
+
+    def _close_socket(self) -> None:
+        if self.sock is not None:
+            self._driver.watch(self, 0)
+            self.sock.close()
+            self.sock = None
+
+
+def load_tls_context(security: Security) -> ssl.SSLContext:
+    """Reads the certificates of a client.
+
+    Raises:
+        ConfigError: A file is missing, unreadable or invalid.
+    """
+    try:
+        context = ssl.create_default_context(cafile=security.ca_location)
+    except OSError as error:
+        raise ConfigError(f"Failed to load ssl.ca.location={security.ca_location}: {error}.") from error
+    if security.certificate_location is not None:
+        try:
+            # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
+            context.load_cert_chain(security.certificate_location, security.key_location, password="")
+        except OSError as error:
+            raise ConfigError(
+                f"Failed to load ssl.certificate.location={security.certificate_location}: {error}."
+            ) from error
+    return context
+
+
+class Driver(ABC):
+    """The part that both drivers share. A driver connects only when an operation needs a server.
+
+    Attributes:
+        scheduler: The client's scheduler. `scheduler.stop()` ends the driver.
+        network: The client's connections.
+        metadata: The client's metadata cache.
+        lock: Protects the state of the whole client.
+        forked: Whether this process is a child of the one that created the driver. The driver is then unusable, and
+            `scheduler.busy` stays set.
+
+    Raises:
+        ConfigError: `bootstrap.servers` is malformed.
+    """
+
+    def __init__(self, config: CommonConfig) -> None:
+        self.scheduler = Scheduler(time.monotonic, self._wake)
+        self.network = NetworkClient(
+            config, self.scheduler, partial(SocketTransport, self), configured_security(config)
+        )
+        self.metadata = ClusterMetadata(
+            self.network, partial(self.run_blocking, partial(discover, config)), partial(latest_servers, config.cluster)
+        )
+        self.lock = threading.RLock()
+        self.forked = False
+        self.transports: set[SocketTransport] = set()
+        self._tls_context: Future[ssl.SSLContext] | None = None
+        self._close_abandoned: Callable[[], Operation[Any]] | None = None
+        self._abandoned = False
+        self.flush_at_exit: Callable[[], Operation[Any]] | None = None
+        self._has_connected = False
+        self._fork_callbacks: list[Callable[[], object]] = []
+        self._finalizer: weakref.finalize[Any, Any] | None = None
+
+    @abstractmethod
+    def _wake(self) -> None:
+        """Makes the driver run the scheduler soon. It is safe in any thread and in signal handlers."""
+
+    @abstractmethod
+    def _start_blocking(self, work: Callable[[], None]) -> None:
+        """Runs `work` on another thread."""
+
+    @abstractmethod
+    def watch(self, transport: SocketTransport, events: int) -> None:
+        """Sets the `selectors` events for which the driver calls the transport. 0 stops watching it."""
+
+    @abstractmethod
+    def finish_abandoned(self) -> None:
+        """Ends a client that is still open when the process exits."""
+
+    def add_foreground(self, transport: SocketTransport) -> bool:
+        """Returns whether the caller's thread now reads the transport."""
+        return False
+
+    def add(self, transport: SocketTransport) -> None:
+        """Registers a new transport."""
+        self.transports.add(transport)
+        if self.flush_at_exit is not None and not self._has_connected:
+            # Exit handlers run in reverse order. If this process has started Ray, it has done so by now, and Ray's
+            # handler would otherwise stop the cluster before the flush.
+            self._has_connected = True
+            atexit.unregister(_flush_all)
+            atexit.register(_flush_all)
+
+    def remove(self, transport: SocketTransport) -> None:
+        """Forgets a transport that is closing."""
+        self.transports.discard(transport)
+
+    def run_blocking(self, function: Callable[[], T]) -> Future[T]:
+        """Runs a blocking function, such as a DNS lookup, on another thread."""
+        outcome: Future[T] = Future()
+
+        def work() -> None:
+            try:
+                complete = partial(outcome.set_result, function())
+            except Exception as error:
+                complete = partial(outcome.set_exception, error)
+            self.scheduler.call_soon(complete)
+
+        self._start_blocking(work)
+        return outcome
+
+    async def tls_context(self) -> ssl.SSLContext | None:
+        """Returns the context for new connections, or None for plaintext."""
+        if not self.network.security.tls:
+            return None
+        if self._tls_context is None:
+            self._tls_context = self.run_blocking(partial(load_tls_context, self.network.security))
+        return await self._tls_context
+
+    def manage(
+        self,
+        owner: object,
+        close_abandoned: Callable[[], Operation[Any]] | None = None,
+        flush_at_exit: Callable[[], Operation[Any]] | None = None,
+    ) -> None:
+        """Closes the client if its public object is garbage collected or is still open when the process exits.
+
+        Args:
+            owner: The public object. The client's core must not refer to it.
+            close_abandoned: Returns the operation that finishes the client's work before the driver stops.
+            flush_at_exit: Returns an operation that runs earlier during the exit, while a local cluster is still up.
+                It must end within `request.timeout.ms`.
+        """
+        self.flush_at_exit = flush_at_exit
+        self._close_abandoned = close_abandoned
+        self._finalizer = weakref.finalize(owner, self.abandon)
+        self._finalizer.atexit = False
+        _close_at_child_exit()
+
+    def on_fork(self, callback: Callable[[], object]) -> None:
+        """Registers a callback that runs in a forked child, when the driver becomes unusable."""
+        self._fork_callbacks.append(callback)
+
+    def abandon(self) -> None:
+        """Starts closing the client in the background. It is safe in finalizers."""
+        if not self.forked and not self.scheduler.stopped:
+            self.scheduler.call_soon(self._start_abandoned)
+
+    def _start_abandoned(self) -> None:
+        if self._close_abandoned is None:
+            self.scheduler.stop()
+        elif not self._abandoned:
+            self._abandoned = True
+            self.scheduler.spawn(self._close_abandoned()).add_done_callback(self.scheduler.stop)
+
+    def submit(self, operation: Operation[Any]) -> None:
+        """Starts an operation without waiting for it. It is safe in any thread, signal handler or finalizer."""
+        if self.forked or self.scheduler.stopped:
+            operation.close()
+        else:
+            self.scheduler.call_soon(partial(self.scheduler.spawn, operation))
+
+    def start(self, operation: Operation[Any], on_done: Callable[[BaseException | None], None]) -> None:
+        """Works like `submit`, and calls `on_done` on the scheduler with the operation's exception or None."""
+        call: _Call = _Call(self.scheduler, operation, None, lambda: on_done(call.task.error if call.task else None))
+        self.scheduler.call_soon(call.start)
+
+    def check_usable(self) -> None:
+        """Raises an error if the client is closed or belongs to the parent process."""
+        if self.forked:
+            raise RayQueueError("This client was created before a fork. Create a new one in the child process.")
+        if self.scheduler.stopped:
+            raise ClientClosed("The client is closed. Create a new one.")
+
+    def _process(self, events: Iterable[tuple[SocketTransport, int]]) -> None:
+        """Handles socket events, and then the scheduler's work. The caller holds the lock."""
+        scheduler = self.scheduler
+        interrupted, scheduler.busy = scheduler.busy, True
+        try:
+            if interrupted:
+                scheduler.recover()
+            for transport, mask in events:
+                transport.handle_events(mask)
+            if scheduler.ready or (scheduler.timers and scheduler.timers[0][0] <= scheduler.now()):
+                scheduler.run_due()
+        except Exception:
+            log.exception("Failed to process an event. The client reconnects and continues.")
+            scheduler.recover()
+        scheduler.busy = False
+
+    def _shut_down(self) -> None:
+        """Fails the remaining operations and closes all sockets. The caller holds the lock."""
+        self.scheduler.cancel_all()
+        self.network.close()
+        self.scheduler.cancel_all()
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        _drivers.pop(self, None)
+
+    def after_fork(self) -> None:
+        """Closes the inherited sockets in a child, where they would keep the connections of the parent open."""
+        self.forked = self.scheduler.busy = True
+        self.lock._at_fork_reinit()  # type: ignore[attr-defined]
+        for transport in list(self.transports):
+            if transport.sock is not None:
+                transport.sock.close()
+        for callback in self._fork_callbacks:
+            callback()
+
+
+class _Call:
+    """An operation that a caller outside the scheduler waits for."""
+
+    __slots__ = ("_on_done", "_operation", "_scheduler", "_timeout", "task")
+
+    def __init__(
+        self, scheduler: Scheduler, operation: Operation[Any], timeout: float | None, on_done: Callable[[], None]
+    ) -> None:
+        self.task: Task[Any] | None = None
+        self._scheduler = scheduler
+        self._operation = operation
+        self._timeout = timeout
+        self._on_done = on_done
+
+    def start(self) -> None:
+        if self._timeout is None:
+            self.task = self._scheduler.start(self._operation)
+        else:
+            self.task = self._scheduler.start(self._scheduler.with_timeout(self._operation, self._timeout))
+        self.task.add_done_callback(self._operation.close)
+        self.task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        if self.task is None:
+            self._operation.close()
+        else:
+            self.task.cancel()
+
+
+class _Waker:
+    """A socket pair that ends a `select` from another thread or from a signal handler."""
+
+    def __init__(self) -> None:
+        self.reader, self._writer = socket.socketpair()
+        self.reader.setblocking(False)
+        self._writer.setblocking(False)
+
+    def wake(self) -> None:
+        try:
+            self._writer.send(b"\0", _NO_SIGNAL)
+        except OSError as error:  # The pair is full, so the reader wakes anyway, or it is closed.
+            if error.errno is None:
+                raise  # A signal handler raised this exception.
+
+    def read(self) -> None:
+        if self.reader.fileno() >= 0:
+            with contextlib.suppress(BlockingIOError):
+                self.reader.recv(4096)
+
+    def close(self) -> None:
+        self.reader.close()
+        self._writer.close()
+
+
+class CallbackThread:
+    """Runs the user's callbacks in order, so that they can be slow and can use the client. It starts on demand."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.started = False
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._running = threading.Lock()
+        self._thread_id: int | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is a callback."""
+        return threading.get_ident() == self._thread_id
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name=self._name, daemon=True).start()
+        self.started = True
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        self._queue.put(callback)
+
+    def run(self, callback: Callable[[], object]) -> None:
+        """Works like `submit`, and starts the thread if necessary."""
+        self._queue.put(callback)
+        if not self.started:
+            self.start()
+
+    def stop(self) -> None:
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        if not self._running.acquire(blocking=False):
+            return  # Concurrent or interrupted callers have started a second thread.
+        self._thread_id = threading.get_ident()
+        while (callback := self._queue.get()) is not None:
+            try:
+                callback()
+            except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
+                log.exception("A callback raised an exception. The client is not affected.")
+            del callback  # The callback may hold the last reference to the producer.
+
+
+class BlockingDriver(Driver):
+    """Runs a client on one I/O thread.
+
+    Args:
+        config: The client's settings.
+        name: The name of the thread.
+
+    Attributes:
+        callbacks: The second thread of the client, if it needs one.
+    """
+
+    def __init__(self, config: CommonConfig, name: str = "rayqueue-client") -> None:
+        self._sleeping = False
+        super().__init__(config)
+        self.callbacks = CallbackThread(f"{name}-callbacks")
+        self._waker = _Waker()
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._waker.reader, selectors.EVENT_READ)
+        self._watched: dict[SocketTransport, int] = {}
+
+        # The foreground selector belongs to the thread in `wait_foreground`, which rebuilds it after each change.
+        self._foreground: list[SocketTransport] = []
+        self._foreground_selector: tuple[list[SocketTransport], selectors.BaseSelector] | None = None
+        self._foreground_waker: _Waker | None = None
+        self._foreground_lock = threading.RLock()
+
+        self._finished = threading.Lock()  # The I/O thread releases it at its end.
+        self._finished.acquire()
+        self._thread_id: int | None = None
+        self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
+        self._thread.start()
+        self._thread_id = self._thread.ident
+        _drivers[self] = None
+
+    # The caller's side
+
+    @property
+    def can_wait(self) -> bool:
+        """False if the calling thread is inside the client, which happens in signal handlers and finalizers."""
+        inside = self.lock._is_owned() or threading.get_ident() == self._thread_id  # type: ignore[attr-defined]
+        return not inside and not sys.is_finalizing()
+
+    def check_can_wait(self) -> None:
+        """Raises an error if the I/O thread cannot make progress while the caller waits."""
+        if self.forked:
+            self.check_usable()
+        if not self.can_wait:
+            raise RayQueueError(
+                "This call cannot wait, because a signal handler or a finalizer made it while its thread was "
+                "inside the same client. Set a flag there, and make the call afterwards."
+            )
+
+    def run(self, operation: Operation[T], timeout: float | None = None) -> T:
+        """Runs an operation on the I/O thread and returns its result. An interrupt cancels the operation.
+
+        Args:
+            operation: The operation.
+            timeout: The limit in seconds, as for `Scheduler.with_timeout`. None means no limit.
+
+        Raises:
+            ClientClosed: The client was closed before or during the call.
+            RayQueueError: The operation failed, the time ran out, or `can_wait` is false.
+        """
+        done = threading.Lock()
+        done.acquire()
+        call = _Call(self.scheduler, operation, timeout, done.release)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout + TIMEOUT_MARGIN_S
+        try:
+            self.check_usable()
+            self.check_can_wait()
+        except BaseException:
+            operation.close()
+            raise
+        try:
+            self.scheduler.call_soon(call.start)
+            while not done.acquire(timeout=WAIT_SLICE_S):
+                if not self._thread.is_alive() and call.task is None:
+                    call.cancel()
+                    self.check_usable()
+                if time.monotonic() > deadline:
+                    raise RequestTimeout(f"The client's I/O thread did not finish the call within {timeout:.3g} s.")
+        except BaseException:
+            self.scheduler.call_soon(call.cancel)
+            raise
+        if self.scheduler.stopped:
+            self.join(TIMEOUT_MARGIN_S)
+        assert call.task is not None
+        return call.task.result()
+
+    def close(self) -> None:
+        """Stops the driver without further work. Waits for the connections to close if the caller can wait."""
+        if not self.forked:
+            self.scheduler.stop()
+            self.join(TIMEOUT_MARGIN_S)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Waits at most `timeout` seconds for the driver to stop, unless the caller cannot wait."""
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        # An interrupt in `Thread.join` can mark a running thread as stopped, so the driver has its own signal.
+        while self.can_wait and not self.forked and time.monotonic() < deadline:
+            if self._finished.acquire(timeout=min(WAIT_SLICE_S, max(0.0, deadline - time.monotonic()))):
+                self._finished.release()
+                return
+
+    def finish_abandoned(self) -> None:
+        self.join()
+
+    def wait_foreground(self, timeout: float) -> list[tuple[selectors.SelectorKey, int]]:
+        """Waits at most `timeout` seconds for `notify_foreground` or for data on a foreground transport.
+
+        Only one thread at a time may call this method, and it must not hold the lock. It must then take the lock and
+        call `key.data.read()` for each returned key.
+        """
+        transports = self._foreground
+        with self._foreground_lock:
+            if self.scheduler.stopped:
+                return []
+            try:
+                if self._foreground_selector is None or self._foreground_selector[0] is not transports:
+                    self._rebuild_foreground(transports)
+                    return []  # A notification may have preceded the waker, so the caller must check its state.
+                return self._foreground_selector[1].select(min(timeout, WAIT_SLICE_S))
+            except (OSError, ValueError, KeyError) as error:
+                if self._foreground is transports or (isinstance(error, OSError) and error.errno is None):
+                    raise
+                return []  # The I/O thread has closed one of the sockets.
+            finally:
+                if self.scheduler.stopped:
+                    self._close_foreground()
+
+    def notify_foreground(self) -> None:
+        """Ends the current or the next `wait_foreground`. It is safe in any thread and in signal handlers."""
+        if self._foreground_waker is not None:
+            self._foreground_waker.wake()
+
+    def _rebuild_foreground(self, transports: list[SocketTransport]) -> None:
+        if self._foreground_waker is None:
+            self._foreground_waker = _Waker()
+        previous, self._foreground_selector = self._foreground_selector, None
+        if previous is not None:
+            previous[1].close()
+        selector = selectors.DefaultSelector()
+        selector.register(self._foreground_waker.reader, selectors.EVENT_READ, self._foreground_waker)
+        for transport in transports:
+            if (sock := transport.sock) is not None:
+                selector.register(sock, selectors.EVENT_READ, transport)
+        self._foreground_selector = transports, selector
+
+    def _close_foreground(self) -> None:
+        if self._foreground_selector is not None:
+            self._foreground_selector[1].close()
+        if self._foreground_waker is not None:
+            self._foreground_waker.close()
+
+    # The I/O thread
+
+    def _run_loop(self) -> None:
+        scheduler = self.scheduler
+        logs = _deferred_logs[threading.get_ident()] = _DeferredLogs()
+        try:
+            while not scheduler.stopped and not self.forked:
+                self._sleeping = True  # This comes first, so that work which the next line misses wakes the selector.
+                ready = self._selector.select(scheduler.delay())
+                self._sleeping = False
+                if self.forked:
+                    return  # Green threads survive a fork.
+                events = []
+                for key, mask in ready:
+                    if key.data is None:
+                        self._waker.read()
+                    else:
+                        events.append((key.data, mask))
+                with self.lock:
+                    self._process(events)
+                if logs.records:
+                    logs.start_emitting()
+        finally:
+            if not self.forked:
+                self._finish()
+
+    def _finish(self) -> None:
+        try:
+            with self.lock:
+                self.scheduler.stopped = True
+                self._shut_down()
+        finally:
+            self.callbacks.stop()
+            self._selector.close()
+            self._waker.close()
+            self.notify_foreground()
+            # A thread that is waiting holds this lock, and closes the foreground selector when it wakes.
+            if self._foreground_lock.acquire(blocking=False):
+                self._close_foreground()
+                self._foreground_lock.release()
+            # The logs come first, because the process may exit as soon as `join` returns.
+            _deferred_logs.pop(threading.get_ident()).finish()
+            self._finished.release()
+
+    def _wake(self) -> None:
+        if self._sleeping:
+            self._waker.wake()
+
+    def _start_blocking(self, work: Callable[[], None]) -> None:
+        _start_thread(work, "rayqueue-lookup")
+
+    def watch(self, transport: SocketTransport, events: int) -> None:
+        current = self._watched.get(transport, 0)
+        if events == current or transport.sock is None:
+            return
+        if not events:
+            del self._watched[transport]
+            self._selector.unregister(transport.sock)
+        else:
+            (self._selector.modify if current else self._selector.register)(transport.sock, events, transport)
+            self._watched[transport] = events
+
+    def add_foreground(self, transport: SocketTransport) -> bool:
+        self._foreground = [*self._foreground, transport]
+        self.notify_foreground()
+        return True
+
+    def remove(self, transport: SocketTransport) -> None:
+        super().remove(transport)
+        if transport.in_foreground:
+            self._foreground = [other for other in self._foreground if other is not transport]
+            self.notify_foreground()
+
+    def after_fork(self) -> None:
+        super().after_fork()
+        self._sleeping = False
+        self._waker.close()
+        if self._foreground_waker is not None:
+            self._foreground_waker.close()
+
+
+class AsyncioDriver(Driver):
+    """Runs a client on the event loop that first uses it. After that loop has closed, another loop may take over."""
+
+    def __init__(self, config: CommonConfig) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._scheduled = False
+        super().__init__(config)
+        self._waiter: asyncio.Future[None] | None = None
+        self._notified = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = math.inf
+        self._watched: dict[SocketTransport, int] = {}
+        _drivers[self] = None
+
+    def bind(self) -> asyncio.AbstractEventLoop:
+        """Attaches the driver to the running loop, and returns the loop.
+
+        Raises:
+            RayQueueError: The client is closed, or it belongs to another loop or process.
+        """
+        loop = asyncio.get_running_loop()
+        self.check_usable()
+        if loop is not self.loop:
+            if self.loop is not None and not self.loop.is_closed():
+                raise RayQueueError("This client belongs to another event loop. Create one client for each loop.")
+            self.loop, self._scheduled, self._timer_deadline = loop, False, math.inf
+            watched, self._watched = self._watched, {}
+            for transport, events in watched.items():
+                self.watch(transport, events)
+            self._wake()
+        return loop
+
+    async def run(self, operation: Operation[T], timeout: float | None = None) -> T:
+        """Works like `BlockingDriver.run`. Cancelling the call cancels the operation."""
+        try:
+            done: asyncio.Future[None] = self.bind().create_future()
+        except BaseException:
+            operation.close()
+            raise
+        call = _Call(self.scheduler, operation, timeout, partial(resolve, done))
+        self.scheduler.call_soon(call.start)
+        try:
+            await done
+        except BaseException:
+            self.scheduler.call_soon(call.cancel)
+            raise
+        assert call.task is not None
+        return call.task.result()
+
+    def close(self) -> None:
+        """Stops the driver without further work."""
+        if not self.forked:
+            self.scheduler.stop()
+            if self.loop is None or self.loop.is_closed():
+                self._shut_down()
+
+    def abandon(self) -> None:
+        if self.loop is None or self.loop.is_closed():
+            self.close()
+        else:
+            super().abandon()
+
+    def finish_abandoned(self) -> None:
+        """Does nothing, because no event loop runs while the process exits."""
+
+    async def wait_foreground(self, timeout: float) -> None:
+        """Waits at most `timeout` seconds for `notify_foreground`. Returns immediately if that preceded the call."""
+        assert self.loop is not None
+        if not self._notified:
+            waiter = self._waiter = self.loop.create_future()
+            timer = self.loop.call_later(min(timeout, MAX_DELAY_S), resolve, waiter)
+            try:
+                await waiter
+            finally:
+                self._waiter = None
+                timer.cancel()
+        self._notified = False
+
+    def notify_foreground(self) -> None:
+        """Ends the current or the next `wait_foreground`. It is safe in any thread and in signal handlers."""
+        if self.lock._is_owned() and self._scheduled:  # type: ignore[attr-defined]  # The caller is `_step`.
+            self._notify_waiter()
+        else:
+            self.scheduler.call_soon(self._notify_waiter)
+
+    def _notify_waiter(self) -> None:
+        if self._waiter is None:
+            self._notified = True
+        else:
+            resolve(self._waiter)
+
+    def _step(self, *events: tuple[SocketTransport, int]) -> None:
+        scheduler, loop = self.scheduler, self.loop
+        assert loop is not None
+        if self.forked:
+            return
+        self._scheduled = True
+        try:
+            with self.lock:
+                self._process(events)
+                if scheduler.stopped:
+                    self._shut_down()
+        finally:
+            self._scheduled = False
+        if scheduler.stopped:
+            if self._timer is not None:
+                self._timer.cancel()
+        elif scheduler.ready:
+            self._wake()
+        elif scheduler.timers and (deadline := scheduler.timers[0][0]) < self._timer_deadline:
+            if self._timer is not None:
+                self._timer.cancel()
+            # uvloop rounds delays to whole milliseconds, so a shorter delay would spin.
+            self._timer = loop.call_later(max(deadline - scheduler.now(), 0.001), self._on_timer)
+            self._timer_deadline = deadline
+
+    def _on_timer(self) -> None:
+        self._timer_deadline = math.inf
+        self._step()
+
+    def _wake(self) -> None:
+        loop = self.loop
+        if self._scheduled or loop is None or self.forked:
+            return
+        self._scheduled = True
+        with contextlib.suppress(RuntimeError):  # The loop is closed. `bind` resumes the work on the next loop.
+            loop.call_soon_threadsafe(self._step)
+
+    def _start_blocking(self, work: Callable[[], None]) -> None:
+        assert self.loop is not None
+        self.loop.run_in_executor(None, work)
+
+    def watch(self, transport: SocketTransport, events: int) -> None:
+        loop, current = self.loop, self._watched.pop(transport, 0)
+        if transport.sock is None or loop is None:
+            return
+        if events:
+            self._watched[transport] = events
+        if loop.is_closed():
+            return
+        descriptor = transport.sock.fileno()
+        for event, add, remove in (
+            (selectors.EVENT_READ, loop.add_reader, loop.remove_reader),
+            (selectors.EVENT_WRITE, loop.add_writer, loop.remove_writer),
+        ):
+            if events & event and not current & event:
+                add(descriptor, self._step, (transport, event))
+            elif current & event and not events & event:
+                remove(descriptor)
+
+
+def resolve(future: asyncio.Future[None], error: BaseException | None = None) -> None:
+    """Completes an asyncio future unless it was cancelled or its loop has closed."""
+    if future.done() or future.get_loop().is_closed():
+        return
+    if error is None:
+        future.set_result(None)
+    else:
+        future.set_exception(error)
+
+
+class _DeferredLogs:
+    """Passes the log records of an I/O thread to their handlers on another, short-lived thread.
+
+    A log handler may produce to a topic, and may wait for the I/O thread while it holds its own lock. The I/O thread
+    must therefore never call a handler.
+
+    Attributes:
+        records: The records that have not been passed on, in order.
+    """
+
+    def __init__(self) -> None:
+        self.records: deque[logging.LogRecord] = deque()
+        self._emitting = threading.Lock()
+
+    def start_emitting(self) -> None:
+        """Starts a thread that emits the records, unless one is running."""
+        if self._emitting.acquire(blocking=False):
+            _start_thread(self._emit, "rayqueue-logs")
+
+    def finish(self) -> None:
+        """Emits the remaining records on the calling thread, after the client has stopped."""
+        self._emitting.acquire()
+        self._emit()
+
+    def _emit(self) -> None:
+        while True:
+            try:
+                while self.records:
+                    record = self.records.popleft()
+                    logging.getLogger(record.name).handle(record)
+            except BaseException:  # The handler has failed, so logging the exception would probably fail too.
+                traceback.print_exc()
+            self._emitting.release()
+            if not self.records or not self._emitting.acquire(blocking=False):
+                return
+
+
+def _start_thread(work: Callable[[], None], name: str) -> None:
+    try:
+        threading.Thread(target=work, name=name, daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no threads while the process exits.
+        work()
+
+
+# The logs of each I/O thread by its id. A `threading.local` from before gevent's patching would be shared by greenlets.
+_deferred_logs: dict[int, _DeferredLogs] = {}
+
+
+def _defer_on_io_thread(record: logging.LogRecord) -> bool:
+    logs = _deferred_logs.get(threading.get_ident())
+    if logs is not None:
+        logs.records.append(record)
+    return logs is None
+
+
+for _name in ("rayqueue.client", "rayqueue.producer", "rayqueue.consumer"):
+    logging.getLogger(_name).addFilter(_defer_on_io_thread)
+
+
+# The process life cycle
+
+# Unlike a `WeakSet`, this dict can be copied while other threads change it.
+_drivers: weakref.WeakKeyDictionary[Driver, None] = weakref.WeakKeyDictionary()
+_child_exit_registered_in = 0
+
+
+def _open_drivers() -> list[Driver]:
+    return [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
+
+
+def _flush_all() -> None:
+    """Delivers the buffered records when the process exits. The clients stay open for later exit handlers."""
+    flushes = []
+    for driver in _open_drivers():
+        if driver.flush_at_exit is not None and not driver.scheduler.stopped:
+            outcomes: queue.SimpleQueue[object] = queue.SimpleQueue()
+            driver.start(driver.flush_at_exit(), outcomes.put)
+            flushes.append((outcomes, driver.network.request_timeout + TIMEOUT_MARGIN_S))
+    for outcomes, timeout in flushes:
+        with contextlib.suppress(queue.Empty):  # The client has stopped meanwhile, and has logged what it lost.
+            outcomes.get(timeout=timeout)
+
+
+def _close_all() -> None:
+    """Closes the clients that are still open when the process exits."""
+    drivers = _open_drivers()
+    for driver in drivers:
+        driver.abandon()
+    for driver in drivers:
+        driver.finish_abandoned()
+
+
+def _close_at_child_exit() -> None:
+    """Registers `_close_all` in a `multiprocessing` child, which does not run `atexit` handlers."""
+    global _child_exit_registered_in
+    if multiprocessing.parent_process() is not None and _child_exit_registered_in != os.getpid():
+        _child_exit_registered_in = os.getpid()
+        multiprocessing.util.Finalize(None, _close_all, exitpriority=100)
+
+
+def _after_fork() -> None:
+    for driver in list(_drivers):
+        driver.after_fork()
+    _drivers.clear()
+    _deferred_logs.clear()
+
+
+atexit.register(_close_all)
+os.register_at_fork(after_in_child=_after_fork)
+# A child of the fork server creates clients while it imports the main module and unpickles its arguments. It then
+# clears the finalizers of `multiprocessing`, and runs this hook.
+multiprocessing.util.register_after_fork(_drivers, lambda _: _close_at_child_exit())

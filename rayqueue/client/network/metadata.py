@@ -1,0 +1,492 @@
+"""The metadata cache of a client, and the routing of requests to brokers, the coordinator and partition leaders.
+
+This module does no I/O. Its operations retry until they succeed or are cancelled, so callers must bound them with a
+timeout.
+"""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from rayqueue.client.network.client import NetworkClient, Security
+from rayqueue.client.network.scheduler import Future, Operation, Task
+from rayqueue.config.names import check_topic_name
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    NotController,
+    NotLeaderOrFollower,
+    RayQueueError,
+    RequestTimeout,
+    UnknownTopicOrPartition,
+    from_code,
+)
+from rayqueue.net.addresses import format_address, parse_addresses
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api
+from rayqueue.protocol.controller import (
+    METADATA,
+    BrokerInfo,
+    Endpoint,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetQuery, OffsetResult
+
+log = logging.getLogger("rayqueue.client")
+
+T = TypeVar("T")
+
+# A server that has not responded after this time may be frozen. The client then tries another broker, or checks
+# whether the coordinator or the leader has changed.
+SLOW_RESPONSE_S = 1.0
+# A background refresh is sent without backoff if the previous one is at least this old.
+BACKOFF_RESET_S = 1.0
+FAILED_BROKER_DELAY_S = 10.0
+
+
+class PartitionQuery(NamedTuple):
+    """A query for the leader of a partition.
+
+    Attributes:
+        argument: Any value that the sending function needs.
+        topic_id: The topic that is meant. If it is empty, the query is for the topic that currently has the name.
+    """
+
+    topic: str
+    partition: int
+    argument: Any = None
+    topic_id: bytes = b""
+
+
+class PartitionResult(Protocol):
+    """The result for one partition. An error code of 0 means success."""
+
+    @property
+    def error(self) -> int: ...
+
+    @property
+    def message(self) -> str: ...
+
+
+R = TypeVar("R", bound=PartitionResult)
+
+# Sends at most 1,000 queries with topic ids to one replica actor, and returns one result for each.
+SendQueries = Callable[[Endpoint, list[PartitionQuery]], Operation[Sequence[R]]]
+
+
+class ClusterMetadata:
+    """Caches the brokers and topics of one cluster.
+
+    The cache never goes back in time. A broker that has lost its connection to the coordinators still responds, so a
+    response that is older than the cache is rejected.
+
+    Args:
+        network: The client's connections.
+        discover: Returns the bootstrap servers and the credentials if `bootstrap.servers` is `auto`.
+        latest_servers: Returns the most recently discovered servers for a cluster id, or "". With them, an idle client
+            still finds the cluster after all brokers that it knew have been removed.
+
+    Attributes:
+        topics: The known topics by name. Each refresh replaces the entries that it requested.
+        brokers: The registered brokers.
+        cluster_id: The id of the cluster, or "" before the first response.
+        index: The number of metadata records that the cache reflects.
+        error: The permanent error of the last background refresh, such as a wrong token, or None.
+
+    Raises:
+        ConfigError: `bootstrap.servers` is malformed.
+    """
+
+    def __init__(
+        self,
+        network: NetworkClient,
+        discover: Callable[[], Future[tuple[str, Security]]] | None = None,
+        latest_servers: Callable[[str], str] | None = None,
+    ) -> None:
+        self.network = network
+        self.scheduler = network.scheduler
+        self.topics: dict[str, TopicInfo] = {}
+        self.brokers: list[BrokerInfo] = []
+        self.cluster_id = ""
+        self.index = -1
+        self.error: RayQueueError | None = None
+
+        servers = network.config.bootstrap_servers
+        self._bootstrap = [] if servers == "auto" else _bootstrap_endpoints(servers)
+        self._discover = discover
+        self._latest_servers = latest_servers if servers == "auto" else None
+        self._discovery: Future[tuple[str, Security]] | None = None
+        self._broker_turns: dict[Endpoint, float] = {}
+
+        self._max_age = network.config.metadata_max_age_ms / 1000
+        self._refreshed_at: dict[str, float] = {}
+        self._tracked: list[str] | None = []
+        self._listeners: list[Callable[[], None]] = []
+        self._update_requested: Future[None] = Future()
+        self._refresh_task: Task[None] | None = None
+
+    # The cache
+
+    def partition(self, topic: str, topic_id: bytes, partition: int) -> PartitionInfo | None:
+        """Returns a cached partition, or None if it is unknown or the name now belongs to another topic."""
+        info = self.topics.get(topic)
+        if info is None or info.topic_id != topic_id or not 0 <= partition < len(info.partitions):
+            return None
+        return info.partitions[partition]
+
+    def add_listener(self, listener: Callable[[], None]) -> None:
+        """Calls `listener` after each refresh of topics, and after a background refresh has set `error`."""
+        self._listeners.append(listener)
+
+    def track(self, topics: Iterable[str] | None) -> None:
+        """Sets the topics to refresh in the background. None means all topics."""
+        self._tracked = None if topics is None else list(topics)
+        if self._refresh_task is None:
+            self._refresh_task = self.scheduler.spawn(self._refresh_in_background())
+
+    def request_update(self) -> None:
+        """Refreshes the tracked topics soon. Repeated requests are combined and backed off."""
+        self._update_requested.set_result(None)
+
+    async def _refresh_in_background(self) -> None:
+        scheduler = self.scheduler
+        last_refresh, repeats = -math.inf, 0
+        while True:
+            await scheduler.wait(self._update_requested, self._max_age)
+            elapsed = scheduler.now() - last_refresh
+            repeats = repeats + 1 if elapsed < BACKOFF_RESET_S else 0
+            if repeats:
+                await scheduler.sleep(self.network.backoff(repeats - 1) - elapsed)
+            self._update_requested = Future()
+            if self._tracked == []:
+                continue
+            try:
+                await self.refresh(self._tracked)
+            except RayQueueError as error:
+                if self.error is None:
+                    log.warning("Failed to refresh the metadata: %s", error)
+                self.error = error
+                self.request_update()
+                self._notify()
+            last_refresh = scheduler.now()
+
+    async def refresh(
+        self, topics: list[str] | None = None, min_index: int = -1, auto_create: bool = False
+    ) -> MetadataResponse:
+        """Fetches metadata from any broker and updates the cache.
+
+        Args:
+            topics: The topic names. None requests all topics, and an empty list requests only the brokers.
+            min_index: The metadata index for which the broker should wait briefly.
+            auto_create: Whether the broker should create missing topics if `auto.create.topics.enable` is set.
+        """
+
+        def accept(response: MetadataResponse) -> None:
+            if response.cluster_id != self.cluster_id or response.index >= self.index:
+                self._update(response, topics)
+            elif topics != []:
+                raise BrokerNotAvailable(
+                    "All reachable brokers have lost their connection to the coordinators. Run `rayqueue status` "
+                    "for details."
+                )
+
+        request = MetadataRequest(topics, min_index if topics == [] else max(min_index, self.index), auto_create)
+        return await self.call_broker(METADATA, request, accept=accept, slow=auto_create)
+
+    def _update(self, response: MetadataResponse, requested: list[str] | None) -> None:
+        self.cluster_id, self.index, self.brokers = response.cluster_id, response.index, response.brokers
+        self.error = None
+        found = {topic.name: topic for topic in response.topics}
+        for name in list(self.topics) if requested is None else requested:
+            if name not in found:
+                self.topics.pop(name, None)
+                self._refreshed_at.pop(name, None)
+        self.topics.update(found)
+        self._refreshed_at.update(dict.fromkeys(found, self.scheduler.now()))
+        if requested != []:
+            self._notify()
+
+    def _notify(self) -> None:
+        for listener in self._listeners:
+            self.scheduler.call_soon(listener)
+
+    async def topic(self, name: str, *, refresh: bool = False, auto_create: bool = False) -> TopicInfo:
+        """Returns a topic, from the cache if the entry is younger than `metadata.max.age.ms`.
+
+        Raises:
+            InvalidTopic: The name is invalid.
+            UnknownTopicOrPartition: The topic does not exist.
+        """
+        check_topic_name(name)
+        if not refresh and self.scheduler.now() - self._refreshed_at.get(name, -math.inf) < self._max_age:
+            return self.topics[name]
+        # Creating a topic takes long, so that request cannot skip a frozen broker. The first request finds a live one.
+        for create in (False, True) if auto_create else (False,):
+            for topic in (await self.refresh([name], auto_create=create)).topics:
+                return topic
+        names = [topic.name for topic in (await self.call_broker(METADATA, MetadataRequest(None))).topics]
+        similar = difflib.get_close_matches(name, names, n=1)
+        hint = f" Did you mean {similar[0]!r}?" if similar else ""
+        raise UnknownTopicOrPartition(
+            f"Topic {name!r} does not exist.{hint} To create it, use `rayqueue topic create {name}` or "
+            f"AdminClient().create_topic({name!r})."
+        )
+
+    # Requests to any broker
+
+    async def bootstrap(self) -> list[Endpoint]:
+        """Returns the bootstrap servers. With `auto`, the first call finds them through Ray.
+
+        Raises:
+            ClusterNotRunning: Ray has no cluster with the configured name.
+        """
+        if not self._bootstrap:
+            assert self._discover is not None
+            if self._discovery is None or self._discovery.error is not None:
+                self._discovery = self._discover()
+            servers, self.network.security = await self._discovery
+            self._bootstrap = _bootstrap_endpoints(servers)
+        return self._bootstrap
+
+    async def with_default_timeout(self, operation: Operation[T], timeout: float | None = None) -> T:
+        """Bounds an operation by `timeout` seconds, or by `request.timeout.ms` if the user has given no timeout.
+
+        The default does not include discovery, because importing and connecting to Ray can take many seconds.
+        """
+        if timeout is None:
+            timeout = self.network.request_timeout
+            try:
+                await self.bootstrap()
+            except BaseException:
+                operation.close()
+                raise
+        return await self.scheduler.with_timeout(operation, timeout)
+
+    async def call_broker(
+        self, api: Api[Any, T], request: Any, *, accept: Callable[[T], None] | None = None, slow: bool = False
+    ) -> T:
+        """Sends a request to one broker after another until one responds. Several brokers may execute it.
+
+        Args:
+            api: The RPC.
+            request: The request message.
+            accept: Raises a retriable error if a response is not acceptable.
+            slow: Whether a healthy broker can need more than a second, so that it gets all of `request.timeout.ms`.
+        """
+        await self.bootstrap()
+        timeout = self.network.request_timeout if slow else SLOW_RESPONSE_S
+
+        async def try_all() -> T:
+            nonlocal timeout
+            endpoints = self._broker_endpoints()
+            addresses = ", ".join(format_address(endpoint.host, endpoint.port) for endpoint in endpoints)
+            unreachable = (
+                f"Cannot reach a broker at {addresses}. Run `rayqueue status` to check the cluster and its address."
+            )
+            failure = BrokerNotAvailable(unreachable)
+            for endpoint in endpoints:
+                try:
+                    response = await self.scheduler.with_timeout(self.network.call(endpoint, api, request), timeout)
+                except (BrokerNotAvailable, RequestTimeout) as error:
+                    failure = BrokerNotAvailable(f"{unreachable} The last error was: {error}")
+                    failure.__cause__ = error
+                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
+                    self.scheduler.record_error(failure)
+                    continue
+                try:
+                    if accept is not None:
+                        accept(response)
+                except BrokerNotAvailable as error:
+                    failure = error
+                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
+                    continue
+                self._broker_turns[endpoint] = self.scheduler.now()
+                return response
+            timeout = min(2 * timeout, max(timeout, self.network.request_timeout))
+            raise failure
+
+        return await self.network.retry(try_all)
+
+    def _broker_endpoints(self) -> list[Endpoint]:
+        """Returns the brokers in the order in which to try them. Those that have recently failed come last.
+
+        The brokers take turns, because one that is cut off from the coordinators keeps responding with old metadata.
+        """
+        alive = [Endpoint(-1, broker.host, broker.port, "") for broker in self.brokers if broker.alive]
+        if self._latest_servers is not None and (servers := self._latest_servers(self.cluster_id)):
+            self._bootstrap = _bootstrap_endpoints(servers)
+        endpoints = list(dict.fromkeys([*alive, *self._bootstrap]))
+        self.network.random.shuffle(endpoints)
+        endpoints.sort(key=lambda endpoint: self._broker_turns.get(endpoint, -math.inf))
+        return endpoints
+
+    # Requests to the coordinator and to leaders
+
+    async def call_coordinator(self, api: Api[Any, T], request: Any, timeout: float | None = None) -> T:
+        """Sends a request to the active coordinator, and repeats it after a failover.
+
+        Args:
+            api: The RPC, which must be idempotent.
+            request: The request message.
+            timeout: The time that one coordinator has to respond, in seconds. The default is `request.timeout.ms`.
+        """
+
+        async def locate() -> Endpoint:
+            response = await self.refresh([])
+            return Endpoint(-1, response.coordinator_host, response.coordinator_port, "")
+
+        async def attempt() -> T:
+            endpoint = await locate()
+
+            async def check() -> None:
+                if await locate() != endpoint:
+                    raise NotController("Another coordinator has become active.")
+
+            return await self.unless_replaced(self.network.call(endpoint, api, request, timeout), check)
+
+        return await self.network.retry(attempt)
+
+    async def unless_replaced(self, call: Operation[T], check: Callable[[], Operation[None]]) -> T:
+        """Awaits a call to a server that may be frozen, and runs `check` every second meanwhile.
+
+        `check` raises an error if another server has taken over. That error then ends the call.
+        """
+        task = self.scheduler.start(call, self.scheduler.current_task)
+
+        async def watch() -> None:
+            try:
+                while True:
+                    await self.scheduler.sleep(SLOW_RESPONSE_S)
+                    await check()
+            except RayQueueError as error:
+                task.cancel(error)
+
+        watcher = self.scheduler.spawn(watch())
+        try:
+            return await task
+        finally:
+            watcher.cancel()
+            task.cancel()
+
+    async def query_leaders(self, queries: Sequence[PartitionQuery], send: SendQueries[R]) -> list[R]:
+        """Sends queries to the leaders of their partitions, and returns the results in the same order.
+
+        Raises:
+            UnknownTopicOrPartition: A topic or partition does not exist.
+            RayQueueError: A leader returned this permanent error. Other queries may have been executed.
+        """
+        outcomes: dict[int, R | RayQueueError] = {}
+        await self.collect_from_leaders(queries, send, outcomes)
+        results = []
+        for number, query in enumerate(queries):
+            outcome = outcomes[number]
+            if isinstance(outcome, RayQueueError):
+                raise _for_partition(query, outcome) from outcome
+            results.append(outcome)
+        return results
+
+    async def collect_from_leaders(
+        self, queries: Sequence[PartitionQuery], send: SendQueries[R], outcomes: dict[int, R | RayQueueError]
+    ) -> None:
+        """Works like `query_leaders`, but stores the latest result or error of each query under its list index.
+
+        The caller keeps the partial outcomes if the operation is cancelled.
+        """
+        remaining = dict(enumerate(queries))
+        stale = False
+
+        async def query_leader(endpoint: Endpoint, numbers: list[int], resolved: dict[int, PartitionQuery]) -> None:
+            batch = [resolved[number] for number in numbers]
+
+            async def check() -> None:
+                await self.refresh(list({query.topic for query in batch}))
+                if any(self._leader_of(query) != endpoint for query in batch):
+                    raise NotLeaderOrFollower("Another replica has become the leader.")
+
+            try:
+                results = await self.unless_replaced(send(endpoint, batch), check)
+            except RayQueueError as error:
+                outcomes.update(dict.fromkeys(numbers, error))
+            else:
+                outcomes.update(zip(numbers, map(_outcome_of, results), strict=True))
+
+        async def attempt() -> None:
+            nonlocal stale
+            resolved = await self._resolve(remaining, refresh=stale)
+            stale = True
+            by_leader: dict[Endpoint, list[int]] = {}
+            for number, query in resolved.items():
+                if leader := self._leader_of(query):
+                    by_leader.setdefault(leader, []).append(number)
+                else:
+                    outcomes[number] = NotLeaderOrFollower(
+                        "The partition has no leader. Run `rayqueue status` to see which brokers are offline."
+                    )
+            await self.scheduler.gather(
+                query_leader(leader, numbers[start : start + MAX_SHORT_LIST], resolved)
+                for leader, numbers in by_leader.items()
+                for start in range(0, len(numbers), MAX_SHORT_LIST)
+            )
+            for number in list(remaining):
+                if not getattr(outcomes[number], "retriable", False):
+                    del remaining[number]
+            for number, query in remaining.items():
+                raise _for_partition(query, outcomes[number])  # type: ignore[arg-type]
+
+        await self.network.retry(attempt)
+
+    async def _resolve(self, queries: dict[int, PartitionQuery], refresh: bool) -> dict[int, PartitionQuery]:
+        """Checks that the partitions exist, and returns the queries with their topic ids."""
+        names = {query.topic for query in queries.values()}
+        topics = {name: await self.topic(name, refresh=refresh) for name in sorted(names)}
+        for query in queries.values():
+            topic = topics[query.topic]
+            recreated = query.topic_id not in (b"", topic.topic_id)
+            if recreated or not 0 <= query.partition < len(topic.partitions):
+                if not refresh:
+                    return await self._resolve(queries, refresh=True)
+                if recreated:
+                    raise UnknownTopicOrPartition(f"Topic {query.topic!r} was deleted and created again.")
+                raise unknown_partition(topic, query.partition)
+        return {number: query._replace(topic_id=topics[query.topic].topic_id) for number, query in queries.items()}
+
+    def _leader_of(self, query: PartitionQuery) -> Endpoint | None:
+        partition = self.partition(query.topic, query.topic_id, query.partition)
+        return None if partition is None else partition.leader_endpoint
+
+    async def list_offsets(self, queries: Sequence[PartitionQuery]) -> list[OffsetResult]:
+        """Looks up offsets. Each argument is a time in milliseconds, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
+
+        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[OffsetResult]:
+            request = ListOffsetsRequest([OffsetQuery(q.topic_id, q.partition, q.argument) for q in batch])
+            return (await self.network.call(leader, LIST_OFFSETS, request)).results
+
+        return await self.query_leaders(queries, send)
+
+
+def unknown_partition(topic: TopicInfo, partition: int) -> UnknownTopicOrPartition:
+    """Returns the error for a partition number that a topic does not have."""
+    return UnknownTopicOrPartition(
+        f"Topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {partition}."
+    )
+
+
+def _bootstrap_endpoints(servers: str) -> list[Endpoint]:
+    return [Endpoint(-1, host, port, "") for host, port in parse_addresses(servers)]
+
+
+def _outcome_of(result: R) -> R | RayQueueError:
+    if not result.error:
+        return result
+    error = from_code(result.error, result.message)
+    # The metadata lists the partition, so it has moved or is still being created on this replica actor.
+    return NotLeaderOrFollower(str(error)) if isinstance(error, UnknownTopicOrPartition) else error
+
+
+def _for_partition(query: PartitionQuery, error: RayQueueError) -> RayQueueError:
+    return type(error)(f"{query.topic}-{query.partition}: {error}")

@@ -1,0 +1,1 @@
+"""The producer: partitioning, batching, sequence numbers and retries."""

@@ -1,0 +1,687 @@
+"""The record accumulator, which holds a producer's records from `produce` until they have an outcome.
+
+Records pass through three forms::
+
+    TopicBatch       The records of consecutive `produce` calls for one topic, or the rows of one table.
+      -> BatchSlice  The part of a topic batch for one partition. It waits in that partition's queue.
+      -> ProducerBatch  One or more consecutive slices, encoded when the partition can send.
+
+Unlike Kafka's accumulator, this one collects records by topic and partitions them later, because partitioning a whole
+batch with NumPy is much cheaper than partitioning each record in Python. Encoding comes last, so that slices which have
+waited are joined into one large batch.
+
+This module does no I/O. Callers hold the client's lock unless a docstring states otherwise. A signal handler or a
+finalizer can add records while the same thread is elsewhere in this module. Adding records therefore changes only
+`incomplete`, `active_topics`, `available_memory` and the end of a topic's `pending` batches, and all other code
+iterates over copies of these.
+
+`produce` appends to an open batch without the lock, which would cost a quarter of its throughput. It appends the record
+with one list operation, and then checks that the batch is still open. The sender first closes the batch, and then seals
+it by copying the list. If the batch was open after the append, the copy therefore contains the record. Otherwise
+`produce` takes the lock, and `TopicBatch.find` shows whether the record was copied or must be appended again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import repeat
+from operator import floordiv
+from random import Random
+from typing import Any, Protocol
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.network.client import Connection
+from rayqueue.client.network.scheduler import Future
+from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
+from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
+from rayqueue.client.values.coercion import RowValidator, TableConverter
+from rayqueue.client.values.serialization import (
+    check_row_sizes,
+    encode_batch,
+    make_serializer,
+    split_by_size,
+)
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.format.batch_header import COMPRESSION_CODES
+from rayqueue.format.ipc import declared_decompressed_size
+from rayqueue.format.schemas import HEADERS_TYPE, binary_array, deserialize_schema, nulls, timestamp_array
+from rayqueue.format.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
+from rayqueue.net.shared_memory import ClientMemory
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.types import RecordMetadata
+
+OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]
+
+# Records are stored in one flat list, because an object for each record would cost a tenth of the throughput. Each has
+# four fields: the value, the key, the timestamp in nanoseconds, and its `RecordOptions` or None.
+VALUE, KEY, TIMESTAMP, OPTIONS = range(4)
+FIELD_COUNT = 4
+Record = tuple[Any, Any, int, "RecordOptions | None"]
+NS_PER_MS = 1_000_000
+
+# The row number with which a waiter waits for all records of a topic batch.
+ALL_ROWS = -1
+
+# The limit for collecting records of a topic with many partitions. It bounds the time to partition one topic batch.
+MAX_TOPIC_BATCH_BYTES = 4 << 20
+# An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
+MIN_RESERVATION_BYTES = 16 * 1024
+# Above this number of records, NumPy hashes keys faster than Python does.
+MAX_KEYS_HASHED_IN_PYTHON = 64
+
+
+class RecordOptions(msgspec.Struct, gc=False):
+    """The arguments of `produce` that most records do not have."""
+
+    headers: Any = None
+    partition: int | None = None
+    on_delivery: OnDelivery | None = None
+
+
+class CallbackExecutor(Protocol):
+    """Runs the user's callbacks in order, outside the client's lock.
+
+    Attributes:
+        started: Whether `start` has been called.
+    """
+
+    started: bool
+
+    def start(self) -> None:
+        """Prepares the executor. The thread that registers a callback calls this method."""
+
+    def submit(self, callback: Callable[[], object]) -> None:
+        """Queues a callback. The executor logs an exception that it raises."""
+
+
+class ProducerTopic:
+    """A topic's schema, settings and buffered records.
+
+    Args:
+        info: The topic's metadata.
+        config: The producer's settings.
+        random: Chooses the partition at which round robin starts.
+
+    Attributes:
+        partition_column: The column whose hash determines the partition, or None.
+        partition_function: The producer's own partitioner, or None.
+        accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
+        max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
+        max_batch_size: The size at which a topic batch is full, in bytes.
+        queues: The queue of each partition.
+        pending: The topic batches that have not been partitioned, in order.
+        open_batch: The last of `pending` if it still accepts records, or None.
+        last_seen: The latest time at which the topic is known to have existed under its current id.
+        error: The reason why the topic accepts no more records, or None.
+    """
+
+    def __init__(self, info: TopicInfo, config: ProducerConfig, random: Random | None = None) -> None:
+        self.name = info.name
+        self.schema: pa.Schema = deserialize_schema(info.schema)
+        self.typed = info.typed
+        self.key_column = info.key_column or None
+        self.row_validator = RowValidator(self.schema, info.name)
+        self.partitioner = Partitioner(random.getrandbits(31) if random else 0)
+        self.partition_function = config.partitioner if callable(config.partitioner) else None
+        converts = self.typed or self.partition_function or config.key_serializer or config.value_serializer
+        self.accepts_bytes = not converts
+        self.queues: list[PartitionQueue] = []
+        self.pending: deque[TopicBatch] = deque()
+        self.open_batch: TopicBatch | None = None
+        self.last_seen = -1.0
+        self.error: RayQueueError | None = None
+        self.config = config
+        self._converter = TableConverter(
+            self.schema,
+            info.name,
+            typed=info.typed,
+            key_serializer=make_serializer(config.key_serializer, "key"),
+            value_serializer=make_serializer(config.value_serializer, "value"),
+        )
+        self.update(info)
+
+    def update(self, info: TopicInfo) -> None:
+        """Applies the settings and partitions in new metadata, which must have the same schema."""
+        config, settings = self.config, info.configs
+        self.partition_count = len(info.partitions)
+        self.max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
+        self.max_record_size = min(self.max_message_bytes, config.buffer_memory)
+        batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
+        self.max_batch_size = min(batches, config.buffer_memory // 4)
+        codec = settings.get("compression.type", "producer")
+        self.codec: str = config.compression_type if codec == "producer" else codec
+        strategy = config.partitioner if isinstance(config.partitioner, str) else settings.get("partitioner", "default")
+        with_leader = [partition.partition for partition in info.partitions if partition.leader_endpoint]
+        self.partitioner.configure(strategy, self.partition_count, with_leader)
+        partition_by = settings.get("partition.by") if config.partitioner is None else None
+        self.partition_column = (partition_by or self.key_column) if self.typed else "key"
+        self.info = info
+
+    def convert_table(self, data: Any, key_column: str | None = None) -> pa.RecordBatch:
+        """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
+        if self.typed and key_column is not None and key_column != self.key_column:
+            raise SchemaMismatch(
+                f"The key column of typed topic {self.name!r} is {self.key_column!r}, not {key_column!r}. Omit "
+                "key_column."
+            )
+        table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column)
+        check_row_sizes(table, self.max_message_bytes, self.name)
+        return table
+
+    def keys_of(self, table: pa.RecordBatch) -> pa.Array | None:
+        """Returns the column whose hash determines the partitions, or None if no row has a key."""
+        if self.partition_column is None:
+            return None
+        keys = table.column(self.partition_column)
+        return keys if keys.null_count < table.num_rows else None
+
+    def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
+        """Returns the error for a partition that the topic does not have."""
+        return UnknownTopicOrPartition(
+            f"Topic {self.name!r} has partitions 0 to {self.partition_count - 1}, not {partition!r}. To add "
+            f"partitions, run `rayqueue topic add-partitions {self.name} TOTAL`."
+        )
+
+
+class BatchSlice(msgspec.Struct, eq=False):
+    """The records of a topic batch that go to one partition together, and their outcome.
+
+    Attributes:
+        batch: The topic batch, or None once the slice has its outcome.
+        rows: The row numbers in the topic batch.
+        data: The records as a list of fields, as an Arrow batch, or already encoded. It is None after the outcome.
+        size: The share of `buffer.memory`, in bytes.
+        max_joined_size: The size up to which later slices may join this one, in bytes.
+        base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
+        append_time: The timestamp that the leader assigned, or -1.
+    """
+
+    batch: TopicBatch | None
+    partition: int
+    rows: Rows
+    data: Any
+    size: int
+    max_joined_size: int = 0
+    base_offset: int = -1
+    append_time: int = -1
+    error: RayQueueError | None = None
+
+
+class TopicBatch:
+    """Records of one topic that were produced consecutively, and their outcomes.
+
+    A future refers to a topic batch and a row number. An acknowledgement therefore causes no work for each record.
+
+    Args:
+        topic: The topic.
+        source: The fields of the first record, which makes this an open batch, or a table with the topic's log schema.
+        size: The size of the source, in bytes.
+        context: The `futures.FutureContext` of the producer.
+        destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
+
+    Attributes:
+        fields: The list to which `produce` appends, or None once the batch has been sealed.
+        source: The records of a sealed batch. They are kept until the first outcome, to be partitioned again if needed.
+        count: The number of records. It is final once the batch has been sealed.
+        size: The share of `buffer.memory`, in bytes.
+        room: The part of `size` that further records can use.
+        any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
+        created: The time at which the accumulator accepted the batch.
+        completed: The number of records that have an outcome.
+        slices: The slices, or None until the batch has been partitioned.
+        topic_id: The topic id for which `slices` was computed.
+        queued: Whether the slices have been passed to the partition queues.
+        timestamps: The timestamp of each record in nanoseconds, once a list of records has been sealed.
+        options: The options of each record, or None if no record has any.
+        waiters: Functions to call once, each with the row number that it waits for, or `ALL_ROWS`.
+    """
+
+    __slots__ = (
+        "_locations", "any_partition", "completed", "context", "count", "created", "destination", "fields", "options",
+        "queued", "room", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
+    )  # fmt: skip
+
+    def __init__(
+        self, topic: ProducerTopic, source: Any, size: int, context: Any, destination: int | Int64Array | None = None
+    ) -> None:
+        self.topic = topic
+        self.fields: list[Any] | None = source if type(source) is list else None
+        self.source = source
+        self.count: int = 1 if type(source) is list else source.num_rows
+        self.size = size
+        self.room = 0
+        self.context = context
+        self.destination = destination
+        self.any_partition = self.queued = False
+        self.created = 0.0
+        self.completed = 0
+        self.slices: list[BatchSlice] | None = None
+        self.topic_id = b""
+        self.timestamps: Sequence[int] | Int64Array = ()
+        self.options: list[RecordOptions | None] | None = None
+        self.waiters: dict[Callable[[], object], int] = {}
+        self._locations: tuple[Int64Array, Int64Array] | None = None
+
+    def find(self, fields: list[Any], record: Record) -> int | None:
+        """Returns the row of a record that was appended to `fields`, or None if the batch was sealed before that.
+
+        The timestamp identifies the record, because each record has its own integer object.
+        """
+        row = len(fields) // FIELD_COUNT - 1
+        while fields[row * FIELD_COUNT + TIMESTAMP] is not record[TIMESTAMP]:
+            row -= 1
+        return row if self.fields is not None or row < self.count else None
+
+    @property
+    def undelivered(self) -> int:
+        """The number of records without an outcome. This property does not need the lock."""
+        fields = self.fields
+        return self.count - self.completed if fields is None else len(fields) // FIELD_COUNT
+
+    # Partitioning
+
+    def partition(self) -> None:
+        """Computes the slices of a sealed batch. A table does not need the lock before it is appended.
+
+        Raises:
+            UnknownTopicOrPartition: The topic was created again, and lacks a partition that the caller chose.
+            SchemaMismatch: The keys have a type that cannot be hashed.
+        """
+        topic, source, config = self.topic, self.source, self.topic.config
+        topic_id, partition_count = topic.info.topic_id, topic.partition_count
+        # `protocol.small_batches` encodes a few records of the default schema much faster than Arrow does.
+        small_size = min(config.batch_size, BYTES_MAX) if not topic.typed and topic.codec == "none" else 0
+        has_keys = type(source) is list and partition_count > 1 and source[KEY] is not None
+        small_count = MAX_KEYS_HASHED_IN_PYTHON if has_keys else WRITE_RECORDS_MAX
+        if type(source) is not list:
+            slices = self._slice_table(source, self.destination, config.max_request_size)
+        elif self.size > small_size or self.count > small_count:
+            slices = self._slice_table(*self._records_to_table(), config.batch_size)
+        elif partition_count == 1 and self.options is None:
+            slices = [BatchSlice(self, 0, range(self.count), source, self.size, small_size)]
+        else:
+            slices = self._slice_records(small_size)
+        for piece in slices:
+            if piece.partition >= partition_count:
+                raise topic.unknown_partition(piece.partition)
+        self.slices, self.topic_id = slices, topic_id
+
+    def _slice_records(self, max_joined_size: int) -> list[BatchSlice]:
+        fields, slices = self.source, []
+        chosen = [options and options.partition for options in fields[OPTIONS::FIELD_COUNT]]
+        record_size, remainder = divmod(self.size, self.count)
+        for partition, rows in self.topic.partitioner.assign_few(fields[KEY::FIELD_COUNT], chosen):
+            selected = []
+            for row in rows:
+                selected += fields[row * FIELD_COUNT : (row + 1) * FIELD_COUNT]
+            slices.append(BatchSlice(self, partition, rows, selected, record_size * len(rows), max_joined_size))
+        slices[-1].size += remainder
+        return slices
+
+    def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
+        """Returns the records as a table, and the partitions that the caller chose."""
+        topic, fields, count = self.topic, self.source, self.count
+        values = fields[VALUE::FIELD_COUNT]
+        if topic.typed:
+            columns = topic.row_validator.to_columns(values)
+        else:
+            keys = fields[KEY::FIELD_COUNT]
+            headers = [options and options.headers for options in self.options or ()]
+            columns = [
+                nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
+                binary_array(values),
+                nulls(count, HEADERS_TYPE) if headers.count(None) == len(headers) else pa.array(headers, HEADERS_TYPE),
+            ]
+        self.timestamps = times = np.fromiter(self.timestamps, np.int64, count)
+        columns.append(timestamp_array(times // NS_PER_MS))
+        table = pa.RecordBatch.from_arrays(columns, schema=topic.schema)
+        chosen = [None if options is None else options.partition for options in self.options or ()]
+        if chosen.count(None) == len(chosen):
+            return table, None
+        return table, np.array([UNASSIGNED if number is None else number for number in chosen], np.int64)
+
+    def _slice_table(self, table: pa.RecordBatch, destination: int | Int64Array | None, limit: int) -> list[BatchSlice]:
+        topic, count = self.topic, self.count
+        assigned: list[tuple[int, Rows]]
+        if isinstance(destination, int):
+            assigned = [(destination % topic.partition_count if self.any_partition else destination, range(count))]
+        elif destination is None and topic.partition_count == 1:
+            assigned = [(0, range(count))]
+        else:
+            assigned = topic.partitioner.assign(count, topic.keys_of(table), destination)
+        # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
+        max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
+        slices = []
+        rows_done = size_done = 0
+        for partition, rows in assigned:
+            start = 0
+            for data in split_by_size(table if len(rows) == count else _take(table, rows), limit):
+                end = start + data.num_rows
+                rows_done += data.num_rows
+                size = self.size * rows_done // count - size_done
+                size_done += size
+                piece = BatchSlice(self, partition, rows[start:end], data, size, max_joined_size)
+                if topic.codec != "none" and 2 * size > max_joined_size:
+                    piece.data = _encode_table([], data, topic.codec)
+                slices.append(piece)
+                start = end
+        return slices
+
+    # Outcomes. These methods do not need the lock.
+
+    def outcome(self, row: int) -> tuple[BatchSlice, int] | None:
+        """Returns the slice of a record and its position in the slice, or None if the record has no outcome yet."""
+        if not self.completed:
+            return None
+        slices = self.slices
+        assert slices is not None
+        if len(slices) == 1:
+            return slices[0], row
+        if self._locations is None:
+            numbers, positions = np.empty(self.count, np.int64), np.empty(self.count, np.int64)
+            for number, piece in enumerate(slices):
+                rows = _as_array(piece.rows)
+                numbers[rows], positions[rows] = number, np.arange(len(rows))
+            self._locations = numbers, positions
+        piece = slices[self._locations[0][row]]
+        return (piece, int(self._locations[1][row])) if piece.batch is None else None
+
+    def is_done(self, row: int) -> bool:
+        """Returns whether a record, or `ALL_ROWS`, has an outcome."""
+        return self.completed == self.count or (row != ALL_ROWS and self.outcome(row) is not None)
+
+    def metadata(self, row: int, piece: BatchSlice, position: int) -> RecordMetadata:
+        """Returns the metadata of a record that has an outcome."""
+        timestamp = piece.append_time if piece.append_time >= 0 else int(self.timestamps[row]) // NS_PER_MS
+        offset = piece.base_offset + position if piece.base_offset >= 0 else -1
+        return RecordMetadata(self.topic.name, piece.partition, offset, timestamp)
+
+
+def _as_array(rows: Rows) -> Int64Array:
+    if isinstance(rows, range):
+        return np.arange(rows.start, rows.stop, rows.step, dtype=np.int64)
+    return np.asarray(rows, dtype=np.int64)
+
+
+def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
+    return table.take(pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))]))
+
+
+def _encode_table(
+    slices: list[BatchSlice], table: pa.RecordBatch, codec: str, memory: ClientMemory | None = None
+) -> ProducerBatch:
+    message, crc = encode_batch(table, codec, memory)
+    column = table.column(table.num_columns - 1)
+    times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
+    batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
+    if codec != "none":
+        batch.attributes, batch.decompressed_size = COMPRESSION_CODES[codec], declared_decompressed_size(message)
+    return batch
+
+
+class PartitionQueue:
+    """The records of one partition that have no outcome yet.
+
+    Attributes:
+        slices: The slices that have not been encoded, in order.
+        sequence: The encoded batches and their sequence numbers.
+        leader: The leader's address, or None if the partition has no leader.
+        connection: The connection to the leader, or None if the sender has not requested one.
+        retry_at: The time before which the sender skips the partition.
+        failures: The number of consecutive failures, which determines the backoff.
+        last_error: The latest error, for the message of a timeout.
+    """
+
+    def __init__(self, topic: ProducerTopic, partition: int) -> None:
+        self.topic = topic
+        self.topic_id = topic.info.topic_id
+        self.partition = partition
+        self.slices: deque[BatchSlice] = deque()
+        self.sequence = SequenceState(topic.config.enable_idempotence, topic.config.max_in_flight)
+        self.leader: Endpoint | None = None
+        self.leader_epoch = -1
+        self.connection: Connection | None = None
+        self.retry_at = 0.0
+        self.failures = 0
+        self.last_error: RayQueueError | None = None
+
+    def build_batch(self, memory: ClientMemory | None) -> ProducerBatch | None:
+        """Removes as many slices as fit into one batch, and encodes them. Returns None if there are no slices."""
+        queue = self.slices
+        if not queue:
+            return None
+        first = queue[0]
+        data, kind = first.data, type(first.data)
+        slices: list[BatchSlice] = []
+        size = count = 0
+        for piece in queue:
+            size += piece.size
+            count += len(piece.rows)
+            if slices and (
+                type(piece.data) is not kind
+                or kind is ProducerBatch
+                or size > first.max_joined_size
+                or (kind is list and count > WRITE_RECORDS_MAX)
+            ):
+                break
+            slices.append(piece)
+        if kind is ProducerBatch:
+            batch: ProducerBatch = msgspec.structs.replace(data, slices=slices)
+        elif kind is list:
+            fields = data if len(slices) == 1 else [field for piece in slices for field in piece.data]
+            keys, options = fields[KEY::FIELD_COUNT], fields[OPTIONS::FIELD_COUNT]
+            times, count = list(map(floordiv, fields[TIMESTAMP::FIELD_COUNT], repeat(NS_PER_MS))), len(keys)
+            message, crc = write_message(
+                None if keys.count(None) == count else keys,
+                fields[VALUE::FIELD_COUNT],
+                [entry and entry.headers for entry in options] if any(options) else None,
+                times,
+            )
+            batch = ProducerBatch(slices, count, message, crc, min(times), max(times))
+        else:
+            table = data if len(slices) == 1 else pa.concat_batches([piece.data for piece in slices])
+            batch = _encode_table(slices, table, self.topic.codec, memory)
+        for _ in slices:
+            queue.popleft()
+        return batch
+
+
+class RecordAccumulator:
+    """Holds all records of a producer that have no outcome, within the limit of `buffer.memory`.
+
+    Args:
+        config: The producer's settings.
+        callbacks: Runs the delivery callbacks.
+
+    Attributes:
+        incomplete: The topic batches with records that have no outcome, from oldest to newest.
+        active_topics: The topics that have pending batches.
+        ready: The partitions that may have something to send, in the order in which the sender serves them.
+        available_memory: The unused part of `buffer.memory`, in bytes.
+        memory_waiters: The futures of callers that wait for memory, each with the bytes that it needs.
+        failed_records: The number of records that have failed.
+    """
+
+    def __init__(self, config: ProducerConfig, callbacks: CallbackExecutor) -> None:
+        self.incomplete: dict[TopicBatch, None] = {}
+        self.active_topics: dict[ProducerTopic, None] = {}
+        self.ready: dict[PartitionQueue, None] = {}
+        self.available_memory = config.buffer_memory
+        self.memory_waiters: dict[Future[None], int] = {}
+        self.failed_records = 0
+        self._callbacks = callbacks
+
+    def append(self, batch: TopicBatch, now: float) -> None:
+        """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
+        topic = batch.topic
+        open_batch = batch if batch.fields is not None and batch.size < topic.max_batch_size else None
+        reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
+        room = 0 if open_batch is None else max(0, reservation - batch.size)
+        # These statements contain no call, so a signal handler cannot run between them.
+        batch.created, batch.room = now, room
+        batch.size += room
+        self.available_memory -= batch.size
+        self.incomplete[batch] = None
+        self.active_topics[topic] = None
+        topic.open_batch = open_batch
+        topic.pending += (batch,)
+
+    def reserve(self, batch: TopicBatch, size: int) -> bool:
+        """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
+        extra = min(max(batch.size, size), batch.topic.max_batch_size - batch.size, self.available_memory)
+        if batch.topic.open_batch is not batch or batch.room + extra < size:
+            return False
+        batch.size += extra
+        batch.room += extra
+        self.available_memory -= extra
+        return True
+
+    def _seal(self, batch: TopicBatch) -> None:
+        """Fixes the records of a batch that was open, and frees the memory that they do not use."""
+        if batch.topic.open_batch is batch:
+            batch.topic.open_batch = None
+        fields = batch.source[:]
+        options = fields[OPTIONS::FIELD_COUNT]
+        batch.timestamps, batch.options = fields[TIMESTAMP::FIELD_COUNT], options if any(options) else None
+        count, unused = len(options), batch.room
+        batch.source, batch.count, batch.fields = fields, count, None
+        batch.size -= unused
+        self.available_memory += unused
+
+    def close_open_batches(self) -> None:
+        """Makes all records ready to send without waiting for `linger.ms`."""
+        for topic in list(self.active_topics):
+            topic.open_batch = None
+
+    def enqueue(self, topic: ProducerTopic) -> None:
+        """Moves the first pending batch of a topic to the partition queues.
+
+        Raises:
+            Exception: The batch could not be partitioned. It remains pending.
+        """
+        batch = topic.pending[0]
+        if batch.fields is not None:
+            self._seal(batch)
+        if batch.topic_id != topic.info.topic_id:
+            batch.partition()
+        batch.queued = True
+        del topic.pending[0]
+        for piece in batch.slices or ():
+            queue = topic.queues[piece.partition]
+            queue.slices.append(piece)
+            self.ready[queue] = None
+
+    def undelivered(self) -> int:
+        """Returns the number of records without an outcome. This method does not need the lock."""
+        return sum(batch.undelivered for batch in list(self.incomplete))
+
+    # Outcomes
+
+    def complete(
+        self, slices: list[BatchSlice], base_offset: int, append_time: int, error: RayQueueError | None
+    ) -> None:
+        """Gives consecutive slices their outcome, frees their memory and notifies their waiters."""
+        for piece in slices:
+            batch, count = piece.batch, len(piece.rows)
+            if batch is not None:
+                piece.base_offset, piece.append_time, piece.error = base_offset, append_time, error
+                piece.batch = piece.data = batch.source = None
+                batch.completed += count
+                self.available_memory += piece.size
+                if error is not None:
+                    self.failed_records += count
+                if batch.options is not None:
+                    self._submit_delivery_callbacks(batch, piece, batch.options)
+                if batch.completed == batch.count:
+                    del self.incomplete[batch]
+                    batch.options = None
+                for wake, row in batch.waiters.copy().items():
+                    # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
+                    if (batch.completed == batch.count or batch.is_done(row)) and batch.waiters.pop(
+                        wake, None
+                    ) is not None:
+                        wake()
+            if base_offset >= 0:
+                base_offset += count
+        if self.memory_waiters:
+            self.wake_memory_waiters()
+
+    def _submit_delivery_callbacks(
+        self, batch: TopicBatch, piece: BatchSlice, options: list[RecordOptions | None]
+    ) -> None:
+        rows = piece.rows.tolist() if isinstance(piece.rows, np.ndarray) else piece.rows
+        for position, row in enumerate(rows):
+            if (entry := options[row]) is not None and entry.on_delivery is not None:
+                self._callbacks.submit(partial(entry.on_delivery, piece.error, batch.metadata(row, piece, position)))
+
+    def wake_memory_waiters(self) -> None:
+        """Wakes as many callers as the available memory can serve, in the order in which they arrived."""
+        available = self.available_memory
+        for waiter, size in list(self.memory_waiters.items()):
+            if size <= available:
+                available -= size
+                waiter.set_result(None)
+
+    def fail(self, batch: TopicBatch, error: RayQueueError) -> None:
+        """Fails all records of a topic batch that have no outcome, and the records that were joined with them."""
+        topic = batch.topic
+        if batch not in self.incomplete:
+            return
+        if not batch.queued:
+            if batch.fields is not None:
+                self._seal(batch)
+            topic.pending.remove(batch)
+            batch.slices = [BatchSlice(batch, -1, range(batch.count), None, batch.size)]
+            self.complete(batch.slices, -1, -1, error)
+            return
+        for piece in batch.slices or ():
+            if piece.batch is None:
+                continue
+            queue = topic.queues[piece.partition]
+            encoded = next((other for other in queue.sequence.batches if piece in other.slices), None)
+            if encoded is None:
+                queue.slices.remove(piece)
+                self.complete([piece], -1, -1, error)
+            else:
+                self.complete(encoded.slices, -1, -1, error)
+                queue.sequence.fail(encoded)
+                self.ready[queue] = None
+
+    def reset_topic(self, topic: ProducerTopic) -> None:
+        """Discards a topic's partition queues and makes its batches pending again. No batch may have an outcome."""
+        for queue in topic.queues:
+            self.ready.pop(queue, None)
+            for encoded in queue.sequence.batches:
+                encoded.request = None
+        topic.queues = []
+        for batch in reversed(list(self.incomplete)):
+            if batch.topic is topic and batch.queued:
+                batch.queued = False
+                topic.pending.appendleft(batch)
+                self.active_topics[topic] = None
+
+    def recover(self, topics: list[ProducerTopic]) -> None:
+        """Rebuilds the partition queues after an interrupt, which may have stopped slices between two stages."""
+        encoded = set()
+        for topic in topics:
+            self.active_topics[topic] = None
+            for queue in topic.queues:
+                queue.slices.clear()
+                for producer_batch in queue.sequence.batches:
+                    producer_batch.request = None
+                    encoded.update(producer_batch.slices)
+                self.ready[queue] = None
+        for batch in list(self.incomplete):
+            if batch.completed == batch.count:
+                del self.incomplete[batch]
+            elif batch.queued:
+                for piece in batch.slices or ():
+                    if piece.batch is not None and piece not in encoded:
+                        batch.topic.queues[piece.partition].slices.append(piece)

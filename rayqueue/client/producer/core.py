@@ -1,0 +1,432 @@
+"""The producer without I/O, which the blocking and the asyncio `Producer` share.
+
+The methods that accept records run on the caller's thread and never wait. If they need metadata or memory, they raise
+`WouldBlock`, and the public class waits in its own way. `rayqueue.producer.BaseProducer.produce` calls them for each
+record.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from datetime import datetime
+from functools import partial
+from time import time_ns
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.network.client import copy_error
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Future, Operation, Task
+from rayqueue.client.producer.accumulator import (
+    ALL_ROWS,
+    NS_PER_MS,
+    OnDelivery,
+    ProducerTopic,
+    Record,
+    RecordAccumulator,
+    RecordOptions,
+    TopicBatch,
+)
+from rayqueue.client.producer.futures import FutureContext
+from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
+from rayqueue.client.producer.sender import Sender
+from rayqueue.client.values.serialization import (
+    RECORD_OVERHEAD,
+    Headers,
+    header_pairs,
+    make_serializer,
+    record_too_large,
+    split_by_size,
+    timestamp_ms,
+    to_bytes,
+)
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    BufferFull,
+    ClientClosed,
+    RayQueueError,
+    RecordTooLarge,
+    SchemaMismatch,
+    SerializationError,
+    UnknownTopicOrPartition,
+)
+
+log = logging.getLogger("rayqueue.producer")
+
+# After its timeout, `close` waits this much longer for the callbacks of the records that it has failed.
+CALLBACK_GRACE_S = 0.5
+
+# These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
+_REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
+
+
+class WouldBlock(Exception):
+    """Signals that a call must wait for metadata or for memory. The call has not accepted any record.
+
+    Attributes:
+        wait: Returns the operation that waits. It takes the timeout in seconds, and raises an error if that expires.
+        resume: Repeats only the blocked step, so that a record is not serialized twice. It is None if the call has done
+            nothing yet.
+    """
+
+    def __init__(
+        self, wait: Callable[[float | None], Operation[None]], resume: Callable[[], Any] | None = None
+    ) -> None:
+        self.wait = wait
+        self.resume = resume
+
+
+class ProducerCore:
+    """Validates and accepts records, and flushes and closes the producer.
+
+    Args:
+        config: The producer's settings.
+        metadata: The client's metadata cache.
+        lock: The reentrant lock that protects the client.
+        context: The callback executor and the wait check for futures.
+        identity: A fixed identity, or None to request a producer id from the cluster.
+
+    Attributes:
+        topics: The topics that accept records, by name.
+
+    Raises:
+        ConfigError: A serializer setting is invalid.
+    """
+
+    def __init__(
+        self,
+        config: ProducerConfig,
+        metadata: ClusterMetadata,
+        lock: AbstractContextManager[Any],
+        context: FutureContext,
+        identity: FixedIdentity | None = None,
+    ) -> None:
+        self.accumulator = RecordAccumulator(config, context.callbacks)
+        self.sender = Sender(config, metadata, self.accumulator, identity)
+        self.topics = self.sender.topics
+        self._config = config
+        self._metadata = metadata
+        self._scheduler = metadata.scheduler
+        self._lock = lock
+        self.context = context
+        self._serialize_key = make_serializer(config.key_serializer, "key")
+        self._serialize_value = make_serializer(config.value_serializer, "value")
+        self._topic_lookups: dict[str, Task[None]] = {}
+        self._aborted_records = 0
+        self._scheduler.call_soon(self._watch_scheduler)
+
+    # Records
+
+    def prepare_record(
+        self,
+        topic: ProducerTopic,
+        value: Any,
+        key: Any,
+        partition: int | None,
+        headers: Headers | None,
+        timestamp: int | datetime | None,
+        on_delivery: OnDelivery | None,
+    ) -> tuple[Record, int]:
+        """Validates and serializes the arguments of `Producer.produce`, and returns the record and its size."""
+        try:
+            if topic.typed:
+                value, key, size = self._validate_row(topic, value, key, headers)
+            else:
+                if self._serialize_value is not None:
+                    value = self._serialize_value(value)
+                elif type(value) is not bytes:
+                    value = to_bytes(value, "value")
+                if key is not None and self._serialize_key is not None:
+                    key = self._serialize_key(key)
+                elif key is not None:
+                    key = to_bytes(key, "key")
+                size = RECORD_OVERHEAD + len(value or b"") + len(key or b"")
+                if headers is not None:
+                    headers = header_pairs(headers)
+                    size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
+            if size > topic.max_record_size:
+                raise self._too_large(topic, size)
+        except _REJECTIONS:
+            self._scheduler.call_soon(self._metadata.request_update)
+            raise
+        if topic.partition_function is not None and partition is None:
+            partition = _call_partitioner(topic, key)
+        if on_delivery is not None:
+            self._prepare_callback(on_delivery)
+        # The added microsecond avoids Python's shared objects for small integers. See `TopicBatch.find`.
+        nanoseconds = time_ns() if timestamp is None else timestamp_ms(timestamp) * NS_PER_MS + 1000
+        if headers is None and partition is None and on_delivery is None:
+            return (value, key, nanoseconds, None), size
+        return (value, key, nanoseconds, RecordOptions(headers, partition, on_delivery)), size
+
+    def _prepare_callback(self, on_delivery: object) -> None:
+        if not callable(on_delivery):
+            raise TypeError(f"on_delivery must be a function that takes (error, metadata), not {on_delivery!r}.")
+        if not self.context.callbacks.started and self.sender.error is None:
+            self.context.callbacks.start()
+
+    @staticmethod
+    def _validate_row(topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], Any, int]:
+        """Returns a copy of a typed topic's row, the value that determines its partition, and its size."""
+        copy, size = topic.row_validator.validate(row)
+        if headers is not None:
+            raise SchemaMismatch(
+                f"Topic {topic.name!r} is typed and does not support headers. Store them in a column instead."
+            )
+        if key is not None and key != row.get(topic.key_column):
+            source = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
+            raise SchemaMismatch(f"Topic {topic.name!r} is typed and {source}. Omit the key argument.")
+        return (
+            copy,
+            None if topic.partition_column is None else copy.get(topic.partition_column),
+            RECORD_OVERHEAD + size,
+        )
+
+    def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
+        if size > topic.max_message_bytes:
+            return record_too_large("the record", size, topic.max_message_bytes, topic.name)
+        return RecordTooLarge(
+            f"The record has {size} bytes and does not fit into buffer.memory={self._config.buffer_memory}. Raise that "
+            "setting."
+        )
+
+    def append(self, batch: TopicBatch, result: Any = None) -> Any:
+        """Adds a new topic batch to the accumulator, and returns `result`.
+
+        Raises:
+            WouldBlock: The buffer is full.
+            RayQueueError: The producer is closed, or the topic was deleted.
+        """
+        sender, accumulator, topic = self.sender, self.accumulator, batch.topic
+        try:
+            with self._lock:
+                error = sender.error or topic.error
+                accepted = error is None and batch.size <= accumulator.available_memory
+                if accepted:
+                    accumulator.append(batch, self._scheduler.now())
+                    sender.on_append(batch)
+        except BaseException:
+            # If the interrupt has left `Scheduler.busy` set, the scheduler recovers before it runs the sender.
+            self._scheduler.call_soon(sender.run)
+            raise
+        if error is not None:
+            raise copy_error(error)
+        if not accepted:
+            raise WouldBlock(partial(self._wait_for_memory, batch.size), partial(self.append, batch, result))
+        return result
+
+    async def _wait_for_memory(self, size: int, timeout: float | None) -> None:
+        accumulator = self.accumulator
+        waiter: Future[None] = Future()
+        accumulator.memory_waiters[waiter] = size
+        self.sender.run()  # Open batches stop lingering and return their unused memory while a caller waits.
+        accumulator.wake_memory_waiters()
+        try:
+            if not await self._scheduler.wait(waiter, timeout):
+                raise BufferFull(
+                    f"The buffer (buffer.memory={self._config.buffer_memory}) stayed full for max.block.ms="
+                    f"{self._config.max_block_ms}. The brokers are unavailable or slower than the producer. Run "
+                    "`rayqueue status`, produce more slowly, or raise these settings."
+                )
+        finally:
+            del accumulator.memory_waiters[waiter]
+            accumulator.wake_memory_waiters()
+
+    # Tables. These methods do not take the lock, so they can run on any thread.
+
+    def prepare_table(
+        self, topic: ProducerTopic, data: Any, key_column: str | None, partition: int | None
+    ) -> list[TopicBatch]:
+        """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends."""
+        try:
+            table = topic.convert_table(data, key_column)
+        except _REJECTIONS:
+            self._scheduler.call_soon(self._metadata.request_update)
+            raise
+        if partition is not None or not table.num_rows:
+            return self.split_table(topic, table, partition)
+        keys = topic.keys_of(table)
+        if topic.partition_function is None:
+            by_key = keys is not None and topic.partitioner.uses_keys
+            batches = self.split_table(topic, table, None if by_key else topic.partitioner.next_partition())
+            for batch in batches:
+                batch.any_partition = not by_key
+            return batches
+        if keys is None:
+            return self.split_table(topic, table, _call_partitioner(topic, None))
+        partitions = np.array([_call_partitioner(topic, key) for key in keys.to_pylist()], np.int64)
+        return self.split_table(topic, table, partitions)
+
+    def split_table(
+        self, topic: ProducerTopic, table: pa.RecordBatch, destination: int | Int64Array | None
+    ) -> list[TopicBatch]:
+        """Returns one topic batch if the table fits into `buffer.memory`, and several otherwise.
+
+        Args:
+            topic: The topic.
+            table: Rows with the topic's log schema.
+            destination: The partition of all rows, the partition of each row, or None to use the keys.
+        """
+        memory = self._config.buffer_memory
+        size = table.nbytes + RECORD_OVERHEAD
+        if size <= memory:
+            return [TopicBatch(topic, table, size, self.context, destination)] if table.num_rows else []
+        batches, start = [], 0
+        for piece in split_by_size(table, memory // 4):
+            end = start + piece.num_rows
+            partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
+            size = min(piece.nbytes + RECORD_OVERHEAD, memory)
+            batches.append(TopicBatch(topic, piece, size, self.context, partitions))
+            start = end
+        return batches
+
+    # Metadata
+
+    def find_topic(self, name: str, partition: Any = None) -> tuple[ProducerTopic, int | None]:
+        """Returns a topic, and the validated number of the partition that the caller chose, or None.
+
+        Raises:
+            WouldBlock: The topic or the partition is not in the cached metadata.
+        """
+        if not isinstance(name, str):
+            raise TypeError(
+                f"The topic must be a str, not {type(name).__name__}. The arguments are produce(topic, value, key)."
+            )
+        if partition is not None:
+            if isinstance(partition, bool) or not isinstance(partition, (int, np.integer)) or partition < 0:
+                raise UnknownTopicOrPartition(f"partition must be a non-negative integer or None, not {partition!r}.")
+            partition = int(partition)
+        self.check_open()
+        topic = self.topics.get(name)
+        if topic is None or (partition or 0) >= topic.partition_count:
+            raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
+        return topic, partition
+
+    async def _wait_for_metadata(self, name: str, partition: int, timeout: float | None) -> None:
+        """Waits for a lookup that all callers share. It outlives them, so a retry with `max.block.ms=0` can succeed."""
+        topic = self.topics.get(name)
+        if topic is not None and partition < topic.partition_count:
+            return
+        lookup = self._topic_lookups.get(name)
+        if lookup is None:
+            operation = self.sender.add_topic(name) if topic is None else self.sender.refresh_topic(name)
+            lookup = self._topic_lookups[name] = self._scheduler.start(operation)
+            lookup.add_done_callback(partial(self._topic_lookups.pop, name))
+        if not await self._scheduler.wait(lookup, timeout):
+            cause = lookup.last_error or BrokerNotAvailable("Run `rayqueue status` to check the cluster.")
+            raise type(cause)(
+                f"Failed to fetch the metadata of topic {name!r} within max.block.ms={self._config.max_block_ms}. "
+                f"{cause}"
+            ) from cause.__cause__
+        if isinstance(lookup.error, RayQueueError):
+            raise copy_error(lookup.error)
+        lookup.result()
+        topic = self.topics.get(name)
+        if topic is not None and partition >= topic.partition_count:
+            raise topic.unknown_partition(partition)
+
+    # Flushing and closing
+
+    async def flush(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
+        """Sends all records immediately, waits for their outcomes, and returns how many have none after the timeout."""
+        deadline = math.inf if timeout is None else self._scheduler.now() + timeout
+        self.accumulator.close_open_batches()
+        batches = list(self.accumulator.incomplete)
+        self.sender.run()
+        for batch in batches:
+            if batch.is_done(ALL_ROWS):
+                continue
+            done: Future[None] = Future()
+            wake = partial(done.set_result, None)
+            batch.waiters[wake] = ALL_ROWS
+            try:
+                if not await self._wait_until(done, deadline):
+                    return sum(batch.count - batch.completed for batch in batches)
+            finally:
+                batch.waiters.pop(wake, None)
+        if wait_for_callbacks:
+            await self._wait_for_callbacks(deadline)
+        return 0
+
+    async def _wait_for_callbacks(self, deadline: float) -> None:
+        if self.context.callbacks.started:
+            done: Future[None] = Future()
+            self.context.callbacks.submit(partial(self._scheduler.call_soon, partial(done.set_result, None)))
+            await self._wait_until(done, deadline)
+
+    async def _wait_until(self, future: Future[None], deadline: float) -> bool:
+        return await self._scheduler.wait(future, None if deadline == math.inf else deadline - self._scheduler.now())
+
+    def check_open(self) -> None:
+        """Raises an error if the producer accepts no more records."""
+        if self.sender.error is not None:
+            raise copy_error(self.sender.error)
+
+    def reject_new_records(self) -> None:
+        """Starts closing the producer. This method is safe in any thread and in signal handlers."""
+        self.sender.reject_new_records(ClientClosed("The producer is closed. Create a new one."))
+
+    async def close(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
+        """Flushes, fails the remaining records, stops the client, and returns the number of those records.
+
+        If the operation is cancelled, it fails the remaining records immediately.
+        """
+        deadline = math.inf if timeout is None else self._scheduler.now() + timeout
+        self.reject_new_records()
+        try:
+            await self.flush(timeout, wait_for_callbacks=False)
+            self._abort()
+            if wait_for_callbacks:
+                await self._wait_for_callbacks(deadline + CALLBACK_GRACE_S)
+        finally:
+            self._scheduler.stop()
+        return self._aborted_records
+
+    async def flush_at_exit(self) -> None:
+        """Flushes when the process exits. After a timeout, it closes the producer so that the exit waits only once."""
+        if await self.flush(self._config.request_timeout_ms / 1000):
+            await self.close(0)
+
+    async def close_abandoned(self) -> None:
+        """Closes a producer that was garbage collected or is still open when the process exits."""
+        await self.close(self._config.request_timeout_ms / 1000)
+
+    def _abort(self) -> None:
+        self.reject_new_records()
+        self.topics.clear()
+        undelivered = self.accumulator.undelivered()
+        if undelivered:
+            self._aborted_records += undelivered
+            log.warning("Closed a producer with %d undelivered records", undelivered)
+            self.sender.abort(
+                ClientClosed(
+                    "The producer was closed before the acknowledgement arrived. The record may or may not have been "
+                    "written."
+                )
+            )
+
+    def _watch_scheduler(self) -> None:
+        """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
+        task = self._scheduler.start(self._scheduler.wait(Future(), None))
+        task.add_done_callback(self._abort)
+
+
+def _call_partitioner(topic: ProducerTopic, key: Any) -> int:
+    assert topic.partition_function is not None
+    try:
+        partition = topic.partition_function(key_to_bytes(key), topic.partition_count)
+    except Exception as error:
+        raise RayQueueError(f"The partitioner raised {type(error).__name__}: {error}") from error
+    if not isinstance(partition, (int, np.integer)) or not 0 <= partition < topic.partition_count:
+        raise UnknownTopicOrPartition(
+            f"The partitioner returned {partition!r}, but topic {topic.name!r} has partitions 0 to "
+            f"{topic.partition_count - 1}."
+        )
+    return int(partition)

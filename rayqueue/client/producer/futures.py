@@ -1,0 +1,262 @@
+"""The futures that `produce` and `produce_batch` return.
+
+A future only refers to the topic batches that hold its records, so it is cheap enough to create one for every record.
+Waiting does not take the client's lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
+
+from rayqueue.client.arguments import timeout_seconds
+from rayqueue.client.network.client import copy_error
+from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
+from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, CallbackExecutor, TopicBatch
+from rayqueue.client.producer.sender import explain_delay
+from rayqueue.errors import RayQueueError, RequestTimeout
+from rayqueue.types import RecordMetadata
+
+
+class FutureContext(NamedTuple):
+    """The parts of a producer that its futures need.
+
+    Attributes:
+        callbacks: Runs the functions of `add_done_callback`.
+        prepare_wait: Raises an error if the caller would wait forever, for example in a forked child.
+    """
+
+    callbacks: CallbackExecutor
+    prepare_wait: Callable[[], object]
+
+
+def _wait(batch: TopicBatch, row: int, timeout: float | None, started: float) -> None:
+    """Blocks until a record, or `ALL_ROWS`, has an outcome, but at most until `timeout` seconds after `started`."""
+    seconds = None if timeout is None else timeout_seconds(timeout)
+    deadline = math.inf if seconds is None else started + seconds
+    done = threading.Lock()
+    done.acquire()
+    wake = done.release
+    try:
+        batch.waiters[wake] = row
+        while batch.completed != batch.count and not (batch.completed and batch.is_done(row)):
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise RequestTimeout(
+                    f"No acknowledgement arrived within {timeout} s. The producer is still trying to deliver the "
+                    f"record.{explain_delay(batch)}"
+                )
+            batch.context.prepare_wait()
+            done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S)
+    finally:
+        batch.waiters.pop(wake, None)
+
+
+def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
+    """Suspends the task until a record has an outcome. Each wait has its own future, which the task can cancel."""
+    if batch.is_done(row):
+        return
+    batch.context.prepare_wait()
+    done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    wake = partial(resolve, done)
+    batch.waiters[wake] = row
+    try:
+        yield from done
+    finally:
+        batch.waiters.pop(wake, None)
+
+
+class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
+    """The behavior that all producer futures share."""
+
+    @abstractmethod
+    def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
+        """Returns a topic batch and a row number for which the future still waits, or None if it is done."""
+
+    def done(self) -> bool:
+        """Returns whether all records of this future have been acknowledged or have failed."""
+        return self._first_incomplete() is None
+
+    def add_done_callback(self, function: Callable[[Any], Any]) -> None:
+        """Calls `function(future)` when the future is done.
+
+        The function runs on the producer's callback thread, or on the event loop of an asyncio producer. If the future
+        is already done, it runs immediately on the calling thread.
+        """
+        while (incomplete := self._first_incomplete()) is not None:
+            batch, row = incomplete
+            callbacks = batch.context.callbacks
+            if not callbacks.started:
+                callbacks.start()
+            wake = partial(callbacks.submit, partial(self.add_done_callback, function))
+            batch.waiters[wake] = row
+            # If the outcome arrived meanwhile, the side that removes the waiter is responsible for the callback.
+            if not batch.is_done(row) or batch.waiters.pop(wake, None) is None:
+                return
+        function(self)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A future cannot be pickled. Pass its result() instead.")
+
+    if not TYPE_CHECKING:  # These methods only improve error messages, and would hide the errors from type checkers.
+
+        def __await__(self):
+            raise TypeError("The future of a blocking Producer cannot be awaited. Use rayqueue.aio.Producer.")
+
+        def __getattr__(self, name):
+            hint = {
+                "get": " Use result(timeout) to wait.",
+                "_condition": " concurrent.futures cannot wait for it. Use the producer's flush() instead.",
+            }.get(name, "")
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}.{hint}")
+
+
+class RecordFuture(_DeliveryFuture, frozen=True):
+    """The result of `Producer.produce`. It is thread-safe, and cannot be pickled."""
+
+    _batch: TopicBatch
+    _row: int
+
+    def result(self, timeout: float | None = None) -> RecordMetadata:
+        """Waits for the acknowledgement and returns the record's position.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
+
+        Raises:
+            DeliveryTimeout: No acknowledgement arrived within `delivery.timeout.ms`. The record may have been written.
+            RequestTimeout: `timeout` expired. The producer keeps trying to deliver the record.
+            RayQueueError: The leader rejected the record. The subclass gives the reason.
+        """
+        piece, position = self._outcome(timeout)
+        if piece.error is not None:
+            raise copy_error(piece.error)
+        return self._batch.metadata(self._row, piece, position)
+
+    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+        """Waits like `result`, and returns the delivery error, or `None` on success."""
+        return self._outcome(timeout)[0].error
+
+    def metadata(self, timeout: float | None = None) -> RecordMetadata:
+        """Waits like `result`, but returns metadata with offset -1 instead of raising a delivery error."""
+        return self._batch.metadata(self._row, *self._outcome(timeout))
+
+    def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
+        batch = self._batch
+        if batch.completed != batch.count:
+            _wait(batch, self._row, timeout, time.monotonic())
+        return batch.outcome(self._row)  # type: ignore[return-value]
+
+    def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
+        return None if self._batch.is_done(self._row) else (self._batch, self._row)
+
+    def __repr__(self) -> str:
+        state = (repr(self.exception() or self.metadata())) if self.done() else "pending"
+        return f"<{type(self).__name__} for {self._batch.topic.name}: {state}>"
+
+
+class BatchFuture(_DeliveryFuture, frozen=True):
+    """The result of `Producer.produce_batch`. It is thread-safe, and cannot be pickled."""
+
+    _topic: str
+    _batches: list[TopicBatch]
+
+    def result(self, timeout: float | None = None) -> list[tuple[int, int, int]]:
+        """Waits for the acknowledgements of all rows and returns their positions.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
+
+        Returns:
+            A sorted list with one `(partition, base_offset, count)` tuple for each run of consecutive offsets.
+                `base_offset` is -1 with `acks=0`.
+
+        Raises:
+            RequestTimeout: `timeout` expired. The producer keeps trying to deliver the rows.
+            RayQueueError: Some rows failed. A table is not written atomically, and the message states how many rows
+                were written.
+        """
+        error = self.exception(timeout)
+        if error is not None:
+            raise error
+        runs: list[tuple[int, int, int]] = []
+        for piece in sorted(self._slices(), key=lambda piece: (piece.partition, piece.base_offset)):
+            partition, offset, count = runs[-1] if runs else (-1, -1, 0)
+            if partition == piece.partition and (offset < 0 or piece.base_offset == offset + count):
+                runs[-1] = partition, offset, count + len(piece.rows)
+            else:
+                runs.append((piece.partition, piece.base_offset, len(piece.rows)))
+        return runs
+
+    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+        """Waits like `result`, and returns the first delivery error, or `None` on success."""
+        started = time.monotonic()
+        while (incomplete := self._first_incomplete()) is not None:
+            _wait(*incomplete, timeout, started)
+        slices = self._slices()
+        cause = next((piece.error for piece in slices if piece.error is not None), None)
+        if cause is None:
+            return None
+        written = sum(len(piece.rows) for piece in slices if piece.error is None)
+        total = sum(batch.count for batch in self._batches)
+        error = type(cause)(f"{cause} ({written} of the {total} records of this call were written)")
+        error.__cause__ = cause
+        return error
+
+    def _slices(self) -> list[BatchSlice]:
+        return [piece for batch in self._batches for piece in batch.slices or ()]
+
+    def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
+        for batch in self._batches:
+            if batch.completed != batch.count:
+                return batch, ALL_ROWS
+        return None
+
+    def __repr__(self) -> str:
+        pending = sum(batch.count - batch.completed for batch in self._batches)
+        return f"<{type(self).__name__} for {self._topic}: {f'{pending} records pending' if pending else 'done'}>"
+
+
+def _check_done(future: _DeliveryFuture) -> None:
+    if not future.done():
+        raise asyncio.InvalidStateError("The future is not done, and waiting would block the event loop. Await it.")
+
+
+class AsyncRecordFuture(RecordFuture, frozen=True):
+    """The result of `aio.Producer.produce`. Awaiting it returns the `RecordMetadata` or raises the delivery error.
+
+    Cancelling the wait affects neither the record nor other waits, and you can await the future again. `result`,
+    `exception` and `metadata` never block. They raise `asyncio.InvalidStateError` if the future is not done.
+    """
+
+    def __await__(self) -> Generator[Any, None, RecordMetadata]:
+        yield from _wait_on_loop(self._batch, self._row)
+        return self.result()
+
+    def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
+        outcome = self._batch.outcome(self._row)
+        if outcome is None:
+            _check_done(self)
+        return outcome  # type: ignore[return-value]
+
+
+class AsyncBatchFuture(BatchFuture, frozen=True):
+    """The result of `aio.Producer.produce_batch`. It can be awaited like an `AsyncRecordFuture`."""
+
+    def __await__(self) -> Generator[Any, None, list[tuple[int, int, int]]]:
+        for batch in self._batches:
+            yield from _wait_on_loop(batch, ALL_ROWS)
+        return self.result()
+
+    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+        """Returns the first delivery error, or `None` on success. The future must be done."""
+        _check_done(self)
+        return super().exception()

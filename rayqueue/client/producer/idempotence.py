@@ -1,0 +1,165 @@
+"""Sequence numbers and epochs of an idempotent producer (KIP-98, KIP-360).
+
+A batch gets a producer id, an epoch and a sequence number before it is first sent, and keeps them on every retry. The
+leader uses them to recognize duplicates and gaps. Each partition has its own epoch.
+
+When a batch fails, the leader either has it or has a gap in its place, and the producer may not know which. The
+partition then *drains*. It sends the later batches again under their old numbers, until each one is known to be in the
+log (it is acknowledged) or known not to be (`OutOfOrderSequence`). Only then does the partition start the next epoch
+and renumber the remaining batches. With an earlier bump, a batch that the log holds under its old number could be
+written again under a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
+
+MAX_EPOCH = (1 << 15) - 1
+NO_SEQUENCE = -1
+
+
+class FixedIdentity(NamedTuple):
+    """The identity of a producer that continues or duplicates the work of another one, such as a retried Ray task.
+
+    Such a producer must never bump its epoch, because the leader would then accept records that it already has. It
+    therefore fails completely when one batch fails.
+
+    Attributes:
+        producer_id: The producer id. The epoch is 0.
+        next_sequences: The first sequence number for each partition. The default is 0.
+    """
+
+    producer_id: int
+    next_sequences: Mapping[int, int]
+
+
+class ProducerBatch(msgspec.Struct, eq=False):
+    """An encoded batch for one partition, which is the unit of sending, retrying and acknowledging.
+
+    Attributes:
+        slices: The `accumulator.BatchSlice` objects whose records the batch contains, in order.
+        message: The Arrow IPC message.
+        attributes: The compression bits of the batch header.
+        decompressed_size: The size of a compressed message after decompression in bytes, or 0.
+        number: The position among all batches of the partition.
+        sequence: The sequence number of the first record, or `NO_SEQUENCE`.
+        request: The request in which the batch is in flight, or None. Responses to other requests are ignored.
+        retries: The number of attempts that have failed with a retriable error.
+    """
+
+    slices: list[Any]
+    record_count: int
+    message: Any
+    crc: int
+    min_timestamp: int
+    max_timestamp: int
+    attributes: int = 0
+    decompressed_size: int = 0
+    number: int = -1
+    sequence: int = NO_SEQUENCE
+    request: object = None
+    retries: int = 0
+
+
+class SequenceState:
+    """Numbers the batches of one partition and decides which of them may be sent.
+
+    `next_batch` can be interrupted by a signal on the caller's thread. Fields that must change together are therefore
+    assigned without a call in between, which is where Python runs signal handlers.
+
+    Args:
+        idempotent: Whether batches get sequence numbers. Otherwise this class only keeps them in order.
+        window: `max.in.flight`.
+
+    Attributes:
+        batches: The batches that have no outcome yet, in order.
+        producer_id: The producer id, or `NO_PRODUCER` if the partition needs one or is not idempotent.
+        retired_id: The last producer id whose epochs the partition has used up.
+        epoch: The producer epoch of all numbered batches.
+    """
+
+    def __init__(self, idempotent: bool, window: int) -> None:
+        self.batches: list[ProducerBatch] = []
+        self.idempotent = idempotent
+        self.producer_id = NO_PRODUCER
+        self.retired_id = NO_PRODUCER
+        self.epoch = -1
+        self._window = window
+        self._next_number = 0
+        self._next_sequence = 0
+        self._draining = False
+        self._fenced = False
+        # A leader accepts any sequence number from a producer that it does not know. Until the first acknowledgement,
+        # only one batch may be in flight, because a second one could overtake the first.
+        self._acknowledged = not idempotent
+
+    def set_producer_id(self, producer_id: int, epoch: int, next_sequence: int = 0) -> None:
+        """Starts numbering under a producer id. No batch may have a sequence number."""
+        self.producer_id, self.epoch, self._next_sequence = producer_id, epoch, next_sequence
+
+    def next_batch(self, build: Callable[[], ProducerBatch | None]) -> ProducerBatch | None:
+        """Returns the numbered batch to send next, or None if the partition must wait or has no records.
+
+        Args:
+            build: Encodes the next records of the partition. It is called only if no earlier batch must be sent again.
+        """
+        batches = self.batches
+        if self._draining and all(batch.sequence == NO_SEQUENCE for batch in batches):
+            self._bump_epoch()
+        if self.idempotent and self.producer_id == NO_PRODUCER:
+            return None
+        if not self._acknowledged and any(batch.request is not None for batch in batches):
+            return None
+        for batch in batches:
+            if batch.request is None and (batch.sequence != NO_SEQUENCE or not self._draining):
+                break
+        else:
+            # The leader remembers only the last five batches, and the oldest open batch must remain among them.
+            if self._draining or (batches and self._next_number - batches[0].number >= self._window):
+                return None
+            built = build()
+            if built is None:
+                return None
+            batch = built
+            batch.number = self._next_number
+            self._next_number += 1
+            batches.append(batch)
+        if self.idempotent and batch.sequence == NO_SEQUENCE:
+            batch.sequence = self._next_sequence
+            self._next_sequence = (batch.sequence + batch.record_count) % SEQUENCE_MODULUS
+        return batch
+
+    def _bump_epoch(self) -> None:
+        if self._fenced or self.epoch >= MAX_EPOCH:
+            self.retired_id, self.producer_id = self.producer_id, NO_PRODUCER
+        else:
+            self.epoch += 1
+        self._next_sequence = 0
+        self._draining = self._fenced = self._acknowledged = False
+
+    def acknowledge(self, batch: ProducerBatch) -> None:
+        """Removes a batch that the log contains."""
+        self._acknowledged = True
+        batch.request = None
+        self.batches.remove(batch)
+
+    def fail(self, batch: ProducerBatch, *, fenced: bool = False) -> None:
+        """Removes a batch that has failed. After `ProducerFenced`, the partition continues under a new producer id."""
+        self._draining |= batch.sequence != NO_SEQUENCE
+        self._fenced |= fenced
+        batch.request = None
+        self.batches.remove(batch)
+
+    def is_first_numbered(self, batch: ProducerBatch) -> bool:
+        """Returns whether no earlier batch could still fill the gap before this one."""
+        return batch is next(other for other in self.batches if other.sequence != NO_SEQUENCE)
+
+    def renumber(self, batch: ProducerBatch) -> None:
+        """Drains the partition, and then sends a batch that is certainly not in the log under the next epoch."""
+        batch.sequence = NO_SEQUENCE
+        self._draining = True

@@ -1,0 +1,638 @@
+"""The sender, which moves batches from the accumulator to the partition leaders and handles the responses.
+
+This module does no I/O. All methods run on the client's scheduler, except `on_append`, which runs on the thread that
+calls `produce`. That thread sends the records itself if few requests are in flight, which saves a thread switch. If a
+signal interrupts it, `recover` closes the connections and sends the unacknowledged batches again.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+
+import msgspec
+
+from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
+from rayqueue.client.network.client import Channel, Connection
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Task, Timer
+from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
+from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.errors import (
+    DeliveryTimeout,
+    FencedLeaderEpoch,
+    NotLeaderOrFollower,
+    OutOfOrderSequence,
+    ProducerFenced,
+    RayQueueError,
+    RequestTimeout,
+    UnknownTopicOrPartition,
+    from_code,
+)
+from rayqueue.format.batch_header import NO_PRODUCER
+from rayqueue.net.framing import Buffer, check_version
+from rayqueue.net.shared_memory import ClientMemory
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
+from rayqueue.protocol.replica import (
+    MAX_DECOMPRESSED_REQUEST_BYTES,
+    PRODUCE,
+    SHARE_MEMORY,
+    ProduceBatch,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+    SharedMemory,
+)
+
+log = logging.getLogger("rayqueue.producer")
+
+# With this many recent requests in flight, new records wait for a response and are then sent together. Otherwise a
+# fast caller would fill every connection with requests of one record each.
+MAX_EAGER_REQUESTS = 2
+# They also wait while the latest request in flight is younger than this, because its response is then imminent.
+MIN_REQUEST_INTERVAL_S = 0.0005
+# New records also wait above this number of topic batches, which limits the overhead while a partition is stalled.
+MAX_EAGER_BATCHES = 1000
+# The longest time that records wait in this way. While records are in flight, the sender also runs at this interval.
+MAX_GATHER_S = 0.025
+# The caller's thread sends a batch only up to this size, because signal handlers cannot flush the producer meanwhile.
+MAX_CALLER_BYTES = 64 * 1024
+# A leader may be frozen or unreachable while its connection is still open. Records that have waited this long make the
+# sender check whether another replica has become the leader.
+LEADER_CHECK_S = 0.5
+# With `acks=0`, the interval at which the sender checks whether the socket has accepted a request.
+WRITE_CHECK_S = 0.001
+
+# These errors suggest that the metadata is outdated. Only the metadata can show that a topic was deleted.
+_STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition)
+
+
+class InFlightRequest(msgspec.Struct, eq=False):
+    """A produce request with at most one batch for each partition. The sizes are in bytes.
+
+    The request refers to its batches until the response arrives, even if they have expired. This prevents the reuse of
+    their shared memory while the leader may still read it.
+    """
+
+    connection: Connection
+    sent_at: float
+    batches: list[tuple[PartitionQueue, ProducerBatch]] = []
+    size: int = 0
+    decompressed_size: int = 0
+
+
+class Sender:
+    """Sends the batches of one producer, and retries them until they succeed, fail or expire.
+
+    Args:
+        config: The producer's settings.
+        metadata: The client's metadata cache.
+        accumulator: The records.
+        identity: A fixed identity, or None to request a producer id from the cluster.
+
+    Attributes:
+        topics: The topics that the producer has used, by name.
+        error: The reason why the producer accepts no more records, or None.
+    """
+
+    def __init__(
+        self,
+        config: ProducerConfig,
+        metadata: ClusterMetadata,
+        accumulator: RecordAccumulator,
+        identity: FixedIdentity | None = None,
+    ) -> None:
+        self.topics: dict[str, ProducerTopic] = {}
+        self.error: RayQueueError | None = None
+        self._counters = ProducerCounters()
+        self._config = config
+        self._metadata = metadata
+        self._network = metadata.network
+        self._scheduler = metadata.scheduler
+        self._accumulator = accumulator
+        self._identity = identity
+        self._linger = config.linger_ms / 1000
+        self._producer_id, self._producer_epoch = NO_PRODUCER, 0
+        self._producer_id_task: Task[None] | None = None
+        self._in_flight: dict[InFlightRequest, None] = {}
+        self._windows: dict[Connection, int] = {}  # The number of further requests that each connection accepts.
+        self._shared_memory: dict[Connection, ClientMemory] = {}
+        self._timer: Timer | None = None
+        self._run_requested = False
+        self._last_sent_at = self._last_leader_check = -math.inf
+        metadata.add_listener(self._on_metadata)
+        self._scheduler.on_recovery(self.recover)
+
+    # Topics and producer ids
+
+    async def add_topic(self, name: str) -> None:
+        """Fetches the metadata of a topic, and a producer id if necessary, so that the topic can accept records."""
+        info = await self._metadata.topic(name, auto_create=True)
+        if self._config.enable_idempotence and self._identity is None and self._producer_id == NO_PRODUCER:
+            await self._request_producer_id()
+        topic = ProducerTopic(info, self._config, self._network.random)
+        self._update_topic(topic, info)
+        self.topics[name] = topic
+        self._metadata.track(self.topics)
+
+    async def _request_producer_id(self) -> None:
+        response = await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())
+        self._producer_id, self._producer_epoch = response.producer_id, response.producer_epoch
+
+    def _on_metadata(self) -> None:
+        for name, topic in list(self.topics.items()):
+            info = self._metadata.topics.get(name)
+            if info is None or info.topic_id != topic.info.topic_id:
+                self._replace_topic(topic, info)
+            elif info is not topic.info:
+                self._update_topic(topic, info)
+        self.run()
+
+    async def refresh_topic(self, name: str) -> None:
+        """Fetches and applies the current metadata of a topic."""
+        await self._metadata.refresh([name])
+        self._on_metadata()
+
+    def _update_topic(self, topic: ProducerTopic, info: TopicInfo) -> None:
+        topic.update(info)
+        topic.last_seen = self._scheduler.now()
+        for number in range(len(topic.queues), len(info.partitions)):
+            queue = PartitionQueue(topic, number)
+            if self._identity is not None:
+                next_sequence = self._identity.next_sequences.get(number, 0)
+                queue.sequence.set_producer_id(self._identity.producer_id, 0, next_sequence)
+            elif queue.sequence.idempotent:
+                queue.sequence.set_producer_id(self._producer_id, self._producer_epoch)
+            topic.queues.append(queue)
+        for queue, partition in zip(topic.queues, info.partitions, strict=False):
+            queue.leader_epoch = partition.leader_epoch
+            if partition.leader_endpoint != queue.leader:
+                queue.leader, queue.connection = partition.leader_endpoint, None
+                queue.retry_at, queue.failures = 0.0, 0
+                if queue.sequence.idempotent and queue.sequence.batches:
+                    # The new leader recognizes duplicates, so there is no need to wait for the old one to respond.
+                    for batch in queue.sequence.batches:
+                        batch.request = None
+                    self._accumulator.ready[queue] = None
+
+    def _replace_topic(self, topic: ProducerTopic, info: TopicInfo | None) -> None:
+        """Handles a topic that was deleted, and possibly created again.
+
+        Records fail if the old topic still existed after they were produced. Later records may have been produced
+        after the new topic was created, but before this producer noticed. They go to the new topic if it has the same
+        schema, and are partitioned again.
+        """
+        old = topic.info
+        error = UnknownTopicOrPartition(f"Topic {topic.name!r} was deleted before the records were acknowledged.")
+        compatible = (
+            info is not None
+            and self._identity is None
+            and (info.schema, info.typed, info.key_column) == (old.schema, old.typed, old.key_column)
+            and (topic.partition_function is None or len(info.partitions) == len(old.partitions))
+        )
+        if not compatible:
+            topic.error, topic.open_batch = error, None
+            del self.topics[topic.name]
+            self._metadata.track(self.topics)
+        for batch in list(self._accumulator.incomplete):
+            if batch.topic is topic and (not compatible or batch.created < topic.last_seen):
+                self._fail(batch, error)
+        for batch in list(self._accumulator.incomplete):
+            if batch.topic is topic and batch.completed:  # Some of its records were joined with failed ones.
+                self._fail(batch, error)
+        self._accumulator.reset_topic(topic)
+        if compatible and info is not None:
+            self._update_topic(topic, info)
+
+    # Scheduling
+
+    def on_append(self, batch: TopicBatch) -> None:
+        """Arranges for a new topic batch to be sent. This method runs on the caller's thread, under the lock."""
+        scheduler, topic = self._scheduler, batch.topic
+        if scheduler.busy:
+            self.request_run()
+            return
+        scheduler.busy = True
+        now = batch.created
+        if not topic.pending:
+            due = False  # A signal handler has produced another record, and has sent both.
+        elif topic.pending[0] is not topic.open_batch:
+            due = len(self._in_flight) < self._config.max_in_flight or self._is_eager(now)
+        else:
+            due = (not self._linger or bool(self._accumulator.memory_waiters)) and (
+                not self._accumulator.ready and not self._in_flight or self._is_eager(now)
+            )
+        # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
+        if due and self._config.enable_idempotence and topic.pending[0].size <= MAX_CALLER_BYTES:
+            self._send_ready(now, in_caller=True)
+        elif due:
+            self.request_run()
+        deadline = now + (self._linger if 0 < self._linger < MAX_GATHER_S else MAX_GATHER_S)
+        if self._timer is None or deadline < self._timer.deadline:
+            self._run_at(deadline)
+        scheduler.busy = False
+
+    def _is_eager(self, now: float) -> bool:
+        """Returns whether a batch that is not full should be sent without waiting for more records."""
+        if len(self._accumulator.incomplete) > MAX_EAGER_BATCHES:
+            return False
+        if self._in_flight and now - self._last_sent_at < MIN_REQUEST_INTERVAL_S:
+            return False
+        request = next(islice(reversed(self._in_flight), MAX_EAGER_REQUESTS - 1, None), None)
+        return request is None or now - request.sent_at > MAX_GATHER_S
+
+    def request_run(self) -> None:
+        """Makes the scheduler call `run` soon."""
+        if not self._run_requested:
+            self._run_requested = True
+            self._scheduler.call_soon(self.run)
+
+    def _run_at(self, deadline: float) -> None:
+        previous = self._timer
+        self._timer = self._scheduler.call_later(deadline - self._scheduler.now(), self.run)
+        if previous is not None:
+            previous.cancel()
+
+    def run(self) -> None:
+        """Expires old records, connects to leaders, sends what is ready, and sets the timer for the next run."""
+        self._run_requested = False
+        if self._scheduler.stopped:
+            return
+        accumulator, now = self._accumulator, self._scheduler.now()
+        if self._timer is not None and self._timer.deadline <= now:
+            self._timer = None
+        self._expire(now)
+        self._send_ready(now)
+        deadline = math.inf
+        for queue in list(accumulator.ready):
+            if queue.retry_at <= now:
+                self._prepare(queue, now)
+            if queue.retry_at > now:
+                deadline = min(deadline, queue.retry_at)
+        for topic in list(accumulator.active_topics):
+            if topic.pending:
+                due = topic.pending[0].created + self._linger
+                deadline = min(deadline, due if due > now else due + MAX_GATHER_S)
+        # The timer continues briefly after the last request, so that a steady caller never has to wake this thread.
+        if self._in_flight or accumulator.ready or now - self._last_sent_at < MAX_GATHER_S:
+            deadline = min(deadline, now + MAX_GATHER_S)
+        if deadline < (math.inf if self._timer is None else self._timer.deadline):
+            self._run_at(deadline)
+
+    def _expire(self, now: float) -> None:
+        timeout = self._config.delivery_timeout_ms / 1000
+        for batch in list(self._accumulator.incomplete):
+            if not batch.queued:
+                continue  # The batch is still lingering, and every record gets at least one attempt.
+            age = now - batch.created
+            if age < timeout:
+                if min(age, now - self._last_leader_check) >= LEADER_CHECK_S:
+                    self._last_leader_check = now
+                    self._metadata.request_update()
+                return
+            self._fail(
+                batch,
+                DeliveryTimeout(
+                    f"Records for topic {batch.topic.name!r} were not acknowledged within delivery.timeout.ms="
+                    f"{self._config.delivery_timeout_ms}. They may or may not have been written.{explain_delay(batch)}"
+                ),
+            )
+
+    # Connections
+
+    def _prepare(self, queue: PartitionQueue, now: float) -> None:
+        """Requests the producer id, the leader or the connection that a partition lacks."""
+        state = queue.sequence
+        if state.idempotent and state.producer_id == NO_PRODUCER:
+            if state.retired_id != self._producer_id:
+                state.set_producer_id(self._producer_id, self._producer_epoch)
+                self.request_run()
+            else:
+                queue.retry_at = now + self._network.backoff(0)
+                if self._producer_id_task is None or self._producer_id_task.done:
+                    self._producer_id_task = self._scheduler.spawn(self._request_producer_id())
+        if queue.leader is None:
+            self._back_off(queue, NotLeaderOrFollower("The partition has no leader. Run `rayqueue status`."), now)
+            self._metadata.request_update()
+        elif queue.connection is None:
+            queue.connection = connection = self._network.connection(queue.leader, Channel.PRODUCE)
+            if connection in self._windows:
+                self.request_run()
+            else:
+                self._windows[connection] = 0
+                connection.on_close(partial(self._on_disconnected, connection))
+                connection.opened.add_done_callback(partial(self._on_connected, connection))
+
+    def _on_connected(self, connection: Connection) -> None:
+        if not connection.ready:
+            return
+        try:
+            check_version(PRODUCE, connection.handshake)
+        except RayQueueError as error:
+            self._scheduler.call_soon(partial(connection.close, error))
+            return
+        # Without responses, the producer would not know when the leader has read the shared memory.
+        if connection.transport.is_local and self._config.acks != 0:
+            on_response = partial(self._on_shared_memory, connection)
+            connection.send(SHARE_MEMORY, Empty(), on_response, self._network.request_timeout)
+        else:
+            self._open_window(connection)
+
+    def _on_shared_memory(
+        self, connection: Connection, offer: SharedMemory | RayQueueError, _: Sequence[Buffer]
+    ) -> None:
+        if connection.closed:
+            return
+        if isinstance(offer, SharedMemory):
+            try:
+                self._shared_memory[connection] = ClientMemory(offer)
+            except (OSError, ValueError) as error:
+                log.debug("Failed to share memory with %s, so batches use the socket: %s", connection.address, error)
+        self._open_window(connection)
+
+    def _open_window(self, connection: Connection) -> None:
+        limit = 1 if self._config.acks == 0 else min(self._config.max_in_flight, connection.handshake.max_in_flight)
+        self._windows[connection] = max(1, limit)
+        self.request_run()
+
+    def _on_disconnected(self, connection: Connection) -> None:
+        self._shared_memory.pop(connection, None)
+        if self._windows.pop(connection, None) is None:
+            return
+        now = self._scheduler.now()
+        for topic in self.topics.values():
+            for queue in topic.queues:
+                if queue.connection is connection:
+                    queue.connection = None
+                    if queue in self._accumulator.ready:
+                        self._back_off(queue, connection.error, now)
+                        self._metadata.request_update()
+        self.request_run()
+
+    def _back_off(self, queue: PartitionQueue, error: RayQueueError, now: float) -> None:
+        queue.last_error = error
+        if queue.retry_at <= now:
+            queue.retry_at = now + self._network.backoff(queue.failures)
+            queue.failures += 1
+
+    # Requests
+
+    def _send_ready(self, now: float, in_caller: bool = False) -> None:
+        """Partitions the topic batches that are due, and sends as many requests as the connections accept.
+
+        On the caller's thread, any exception may come from a signal handler. It is passed on, and only the scheduler
+        fails records because of an exception.
+        """
+        accumulator, windows = self._accumulator, self._windows
+        ready = accumulator.ready
+        for topic in list(accumulator.active_topics):
+            pending = topic.pending
+            while pending:
+                batch = pending[0]
+                if batch is topic.open_batch and not accumulator.memory_waiters:
+                    overdue = now - batch.created - self._linger
+                    if overdue < 0 or (
+                        overdue < MAX_GATHER_S and (self._in_flight or ready) and not self._is_eager(now)
+                    ):
+                        break
+                try:
+                    accumulator.enqueue(topic)
+                except Exception as error:
+                    if in_caller:
+                        raise
+                    self._fail(batch, _encoding_error(topic, error))
+            else:
+                del accumulator.active_topics[topic]
+                if pending:  # A signal handler has just produced a record.
+                    accumulator.active_topics[topic] = None
+
+        max_size = self._config.max_request_size
+        while ready:
+            requests: dict[Connection, InFlightRequest] = {}
+            for queue in list(ready):
+                connection, state = queue.connection, queue.sequence
+                if not queue.slices and not state.batches:
+                    ready.pop(queue, None)
+                    continue
+                if queue.retry_at > now:
+                    continue
+                if connection is None:
+                    self.request_run()
+                    continue
+                request = requests.get(connection)
+                if not windows.get(connection) or (request is not None and request.size >= max_size):
+                    continue
+                try:
+                    encoded = state.next_batch(partial(queue.build_batch, self._shared_memory.get(connection)))
+                except Exception as error:
+                    if in_caller or queue.slices[0].batch is None:
+                        raise
+                    self._fail(queue.slices[0].batch, _encoding_error(queue.topic, error))
+                    continue
+                if encoded is None:
+                    if state.idempotent and state.producer_id == NO_PRODUCER:
+                        self.request_run()
+                    else:
+                        del ready[queue]  # The outcome of an earlier batch makes the partition ready again.
+                    continue
+                size = len(encoded.message)
+                if request is None:
+                    request = requests[connection] = InFlightRequest(connection, now)
+                elif (
+                    request.size + size > max_size
+                    or request.decompressed_size + encoded.decompressed_size > MAX_DECOMPRESSED_REQUEST_BYTES
+                    or len(request.batches) == MAX_SHORT_LIST
+                ):
+                    request.size = max_size  # The request is full, and this partition is the first in the next one.
+                    continue
+                encoded.request = request
+                request.batches.append((queue, encoded))
+                request.size += size
+                request.decompressed_size += encoded.decompressed_size
+                del ready[queue]
+                if queue.slices or len(state.batches) > 1:
+                    ready[queue] = None
+            if not requests:
+                return
+            for request in requests.values():
+                self._send(request)
+
+    def _send(self, request: InFlightRequest) -> None:
+        config, connection, counters = self._config, request.connection, self._counters
+        memory = self._shared_memory.get(connection)
+        headers, messages = [], []
+        for queue, batch in request.batches:
+            header = ProduceBatch(
+                queue.topic_id,
+                queue.partition,
+                queue.leader_epoch,
+                queue.sequence.producer_id,
+                queue.sequence.epoch,
+                batch.sequence,
+                batch.record_count,
+                batch.min_timestamp,
+                batch.max_timestamp,
+                batch.attributes,
+                batch.crc,
+            )
+            headers.append(header)
+            counters.batches += 1
+            counters.records += batch.record_count
+            counters.bytes += len(batch.message)
+            if memory is None or type(batch.message) is bytes or not memory.refer(header, batch.message):
+                messages.append(batch.message)
+        counters.requests += 1
+        self._in_flight[request] = None
+        self._windows[connection] -= 1
+        self._last_sent_at = request.sent_at
+        message = ProduceRequest(config.acks, config.request_timeout_ms, headers)
+        if config.acks == 0:
+            connection.send(PRODUCE, message, None, 0.0, messages)
+            self._scheduler.call_soon(partial(self._check_written, request))
+        else:
+            on_response = partial(self._on_response, request)
+            connection.send(PRODUCE, message, on_response, self._network.request_timeout, messages)
+
+    def _check_written(self, request: InFlightRequest) -> None:
+        """Completes a request with `acks=0` once the socket has accepted it, so that `close` cannot discard it."""
+        connection = request.connection
+        if connection.closed:
+            self._on_response(request, connection.error, ())
+        elif not connection.transport.unsent_bytes:
+            self._on_response(request, ProduceResponse([ProduceResult(-1, -1)] * len(request.batches)), ())
+        else:
+            if self._scheduler.now() - request.sent_at > self._network.request_timeout:
+                connection.close(RequestTimeout(f"{connection.address} did not accept a Produce request in time."))
+            self._scheduler.call_later(WRITE_CHECK_S, partial(self._check_written, request))
+
+    # Responses
+
+    def _on_response(
+        self, request: InFlightRequest, response: ProduceResponse | RayQueueError, _: Sequence[Buffer]
+    ) -> None:
+        if request not in self._in_flight:
+            return
+        del self._in_flight[request]
+        accumulator, connection = self._accumulator, request.connection
+        if not connection.closed:
+            self._windows[connection] += 1
+        if type(response) is ProduceResponse:
+            counters, latency_s = self._counters, self._scheduler.now() - request.sent_at
+            counters.responses += 1
+            counters.latency_sum_s += latency_s
+            if latency_s > counters.latency_max_s:
+                counters.latency_max_s = latency_s
+        batches, request.batches = request.batches, []
+        for number, (queue, batch) in enumerate(batches):
+            if batch.request is not request:
+                continue  # The batch has expired, or was sent to a new leader.
+            if isinstance(response, RayQueueError):
+                self._on_error(queue, batch, response, connection.closed)
+            elif (result := response.results[number]).error:
+                self._on_error(queue, batch, from_code(result.error, result.message), False)
+            else:
+                accumulator.complete(batch.slices, result.base_offset, result.timestamp, None)
+                queue.sequence.acknowledge(batch)
+                queue.failures, queue.last_error = 0, None
+                if request.sent_at > queue.topic.last_seen:
+                    queue.topic.last_seen = request.sent_at
+            if queue.slices or queue.sequence.batches:
+                accumulator.ready[queue] = None
+        if (accumulator.ready or accumulator.active_topics) and not connection.closed:
+            self._send_ready(self._scheduler.now())
+            if self._timer is None:
+                self.request_run()
+
+    def _on_error(self, queue: PartitionQueue, batch: ProducerBatch, error: RayQueueError, disconnected: bool) -> None:
+        state = queue.sequence
+        batch.request = None
+        is_stale = isinstance(error, _STALE_METADATA_ERRORS)
+        if is_stale:
+            self._metadata.request_update()
+        if isinstance(error, OutOfOrderSequence) and batch.sequence != NO_SEQUENCE:
+            if not state.is_first_numbered(batch):
+                return  # The batch is sent again after the earlier one that is missing.
+            if self._identity is None:
+                state.renumber(batch)
+                return
+        elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
+            batch.retries += 1
+            self._counters.retried_records += batch.record_count
+            self._back_off(queue, error, self._scheduler.now())
+            self.request_run()
+            return
+        self._accumulator.complete(batch.slices, -1, -1, error)
+        state.fail(batch, fenced=isinstance(error, ProducerFenced))
+        if self._identity is not None:
+            self.abort(error)
+
+    def metrics(self) -> Metrics:
+        """Returns the result of `Producer.metrics`. This method does not need the lock."""
+        counters, accumulator = self._counters, self._accumulator
+        return {
+            "record-send-total": counters.records,
+            "record-retry-total": counters.retried_records,
+            "record-error-total": accumulator.failed_records,
+            "byte-total": counters.bytes,
+            "request-total": counters.requests,
+            "batch-size-avg": average(counters.bytes, counters.batches),
+            "records-per-request-avg": average(counters.records, counters.requests),
+            **latency_metrics("request-latency", counters.latency_sum_s, counters.latency_max_s, counters.responses),
+            "requests-in-flight": len(self._in_flight),
+            "buffer-total-bytes": self._config.buffer_memory,
+            "buffer-available-bytes": accumulator.available_memory,
+            "waiting-threads": len(accumulator.memory_waiters),
+            "connection-count": len(self._network.connections),
+        }
+
+    # Failures
+
+    def _fail(self, batch: TopicBatch, error: RayQueueError) -> None:
+        self._accumulator.fail(batch, error)
+        if self._identity is not None:
+            self.abort(error)
+
+    def reject_new_records(self, error: RayQueueError) -> None:
+        """Makes further `produce` calls raise `error`. This method does not need the lock."""
+        self.error = self.error or error
+        self._accumulator.close_open_batches()
+
+    def abort(self, error: RayQueueError) -> None:
+        """Fails all records that have no outcome, and rejects new ones."""
+        self.reject_new_records(error)
+        for batch in list(self._accumulator.incomplete):
+            self._accumulator.fail(batch, error)
+
+    def recover(self) -> None:
+        """Restores a consistent state after an interrupt. A connection may have sent only a part of a request."""
+        connections, self._windows = self._windows, {}
+        self._in_flight.clear()
+        for connection in connections:
+            connection.close()
+        for topic in self.topics.values():
+            for queue in topic.queues:
+                queue.connection = None
+        self._accumulator.recover(list(self.topics.values()))
+        self._run_requested = False
+        self.request_run()
+
+
+def explain_delay(batch: TopicBatch) -> str:
+    """Returns a sentence with the last error of a partition that the batch waits for, or an empty string."""
+    queues = batch.topic.queues
+    for piece in batch.slices or ():
+        if piece.batch is not None and piece.partition < len(queues) and (error := queues[piece.partition].last_error):
+            return f" The last error for partition {piece.partition} was {type(error).__name__}: {error}"
+    return ""
+
+
+def _encoding_error(topic: ProducerTopic, error: Exception) -> RayQueueError:
+    if isinstance(error, RayQueueError):
+        return error
+    log.error("Failed to encode records for topic %s", topic.name, exc_info=error)
+    return RayQueueError(f"Failed to encode the records: {error!r}")

@@ -1,0 +1,1 @@
+"""The conversion between Python values and Arrow columns."""

@@ -1,0 +1,358 @@
+"""The columns of the tables that a consumer returns, and their conversion to pandas."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.values.decoding import resolve, to_declared, to_objects
+from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.format.batches import Offsets
+from rayqueue.format.column_types import CATEGORIES_KEY, ColumnType, category_class
+from rayqueue.format.schemas import (
+    DEFAULT_SCHEMA,
+    TIMESTAMP_TYPE,
+    declared_type,
+    deserialize_schema,
+    metadata_column,
+)
+from rayqueue.protocol.controller import TopicInfo
+
+
+class MetadataColumns(NamedTuple):
+    """The names of the columns that a consumer adds to a topic's own columns.
+
+    A table starts with the first four. It has `timestamp_type` only if that column is requested by name.
+    """
+
+    topic: str
+    partition: str
+    offset: str
+    timestamp: str
+    timestamp_type: str
+
+    @classmethod
+    def for_columns(cls, columns: Collection[str]) -> MetadataColumns:
+        """Returns the names in a topic with the given columns. See `metadata_column`."""
+        return cls(*(metadata_column(name, columns) for name in cls._fields))
+
+    @property
+    def computed(self) -> tuple[str, ...]:
+        """The columns that are not stored in the log."""
+        return self.topic, self.partition, self.offset, self.timestamp_type
+
+    def fields(self) -> list[pa.Field]:
+        """Returns the fields of all five columns."""
+        types = (pa.string(), pa.int32(), pa.int64(), TIMESTAMP_TYPE, pa.int32())
+        return [pa.field(name, kind, nullable=False) for name, kind in zip(self, types, strict=True)]
+
+
+# The number of metadata columns at the start of a table with all columns.
+LEADING_COLUMNS = 4
+_UNTYPED_COLUMNS = ("key", "headers", "value")
+DEFAULT_TABLE_SCHEMA = pa.schema(
+    [*MetadataColumns.for_columns(()).fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
+)
+
+# The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
+CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError, TypeError)
+
+_MIN_CACHED_ROWS = 1024
+_MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
+
+
+class Projection(NamedTuple):
+    """A selection of columns.
+
+    Attributes:
+        schema: The schema of the resulting table.
+        stored: The columns to decode from the log, or None for all.
+    """
+
+    schema: pa.Schema
+    stored: tuple[str, ...] | None
+
+
+class TopicLayout:
+    """The columns of a topic.
+
+    Args:
+        info: The topic's metadata.
+        allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
+
+    Attributes:
+        typed: Whether the topic has a user-defined schema.
+        key_column: The key column of a typed topic, or "".
+        log_schema: The schema of the batches in the log.
+        has_default_schema: Whether that is the schema of untyped topics.
+        value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
+        metadata_columns: The names of the metadata columns, which differ from `value_columns`.
+        schema_key: A value that is equal for topics whose tables can be concatenated.
+    """
+
+    def __init__(self, info: TopicInfo, allow_pickle: bool = False) -> None:
+        self.topic = info.name
+        self.topic_id = info.topic_id
+        self.typed = info.typed
+        self.key_column = info.key_column
+        self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
+        self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
+        self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
+        self.metadata_columns = MetadataColumns.for_columns(self.value_columns)
+        self.schema_key = info.schema if self.typed else b""
+        self._projections: dict[tuple[str, ...] | None, Projection] = {}
+        self._allow_pickle = allow_pickle
+
+    @functools.cached_property
+    def types(self) -> dict[str, ColumnType]:
+        """The declared types of `value_columns`. The first access runs the deserializers of their extension types."""
+        declared = (declared_type(self.log_schema.field(name)) for name in self.value_columns)
+        trusted = self._allow_pickle
+        return {kind.field.name: resolve(kind, pickled_values=trusted, pickled_metadata=trusted) for kind in declared}
+
+    @functools.cached_property
+    def table_schema(self) -> pa.Schema:
+        """The schema of a table with all columns."""
+        leading_fields = self.metadata_columns.fields()[:LEADING_COLUMNS]
+        return pa.schema([*leading_fields, *(kind.field for kind in self.types.values())])
+
+    def project(self, columns: Sequence[str] | None) -> Projection:
+        """Selects columns in the given order. None selects all.
+
+        Raises:
+            SchemaMismatch: The topic does not have one of the columns.
+        """
+        key = None if columns is None else tuple(columns)
+        if key not in self._projections:
+            schema = select_fields(self.table_schema, key, f"Topic {self.topic!r}")
+            stored = tuple(name for name in schema.names if name not in self.metadata_columns.computed)
+            self._projections[key] = Projection(schema, None if len(stored) == len(self.log_schema) else stored)
+        return self._projections[key]
+
+
+def select_fields(table_schema: pa.Schema, columns: Sequence[str] | None, owner: str) -> pa.Schema:
+    """Returns the schema of the given columns, or raises a `SchemaMismatch` that names `owner`."""
+    if columns is None:
+        return table_schema
+    metadata_fields = MetadataColumns.for_columns(table_schema.names[LEADING_COLUMNS:]).fields()
+    fields = {field.name: field for field in (*table_schema, *metadata_fields)}
+    if missing := [name for name in columns if name not in fields]:
+        similar = difflib.get_close_matches(missing[0], fields, n=1)
+        hint = f" Did you mean {similar[0]!r}?" if similar else ""
+        raise SchemaMismatch(
+            f"{owner} has no column {', '.join(map(repr, missing))}.{hint} Its columns are "
+            f"{', '.join(table_schema.names)}."
+        )
+    return pa.schema([fields[name] for name in columns])
+
+
+class PartitionRows:
+    """Rows of one partition that become one piece of a table.
+
+    Attributes:
+        batches: The stored columns.
+        offsets: The offsets of the rows. They are a range unless the log was compacted.
+    """
+
+    __slots__ = ("batches", "layout", "offsets", "partition", "timestamp_type")
+
+    def __init__(
+        self,
+        layout: TopicLayout,
+        partition: int,
+        timestamp_type: int,
+        batches: list[pa.RecordBatch],
+        offsets: range | Offsets,
+    ) -> None:
+        self.layout = layout
+        self.partition = partition
+        self.timestamp_type = timestamp_type
+        self.batches = batches
+        self.offsets = offsets
+
+    def try_extend(self, other: PartitionRows) -> bool:
+        """Appends rows that directly follow these, so that the computed columns are built only once."""
+        first, second = self.offsets, other.offsets
+        if not (isinstance(first, range) and isinstance(second, range) and first.stop == second.start):
+            return False
+        if (self.layout, self.partition, self.timestamp_type) != (other.layout, other.partition, other.timestamp_type):
+            return False
+        self.batches += other.batches
+        self.offsets = range(first.start, second.stop)
+        return True
+
+
+class TableBuilder:
+    """Builds tables without copying the stored columns.
+
+    The columns `topic` and `partition` are slices of arrays that are reused between calls.
+    """
+
+    def __init__(self) -> None:
+        self._constants: dict[str, tuple[object, pa.Array]] = {}
+        self._row_numbers = np.arange(0, dtype=np.int64)
+
+    def build(self, pieces: list[PartitionRows], columns: tuple[str, ...] | None) -> pa.Table:
+        """Returns one table with the rows of all pieces, whose topics must have the same schema."""
+        tables = [self._build_piece(rows, rows.layout.project(columns)) for rows in pieces]
+        return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+
+    def _build_piece(self, rows: PartitionRows, projection: Projection) -> pa.Table:
+        stored = None if projection.stored == () else pa.Table.from_batches(rows.batches)
+        names = rows.layout.metadata_columns
+        constants = {
+            names.topic: rows.layout.topic,
+            names.partition: rows.partition,
+            names.timestamp_type: rows.timestamp_type,
+        }
+        arrays = []
+        for field in projection.schema:
+            if field.name == names.offset:
+                arrays.append(self._offsets(rows.offsets))
+            elif field.name in constants:
+                arrays.append(self._constant(field, constants[field.name], len(rows.offsets)))
+            else:
+                column = stored.column(field.name)  # type: ignore[union-attr]
+                kind = rows.layout.types.get(field.name)
+                arrays.append(column if kind is None else to_declared(column, kind))
+        return pa.Table.from_arrays(arrays, schema=projection.schema)
+
+    def _offsets(self, offsets: range | Offsets) -> pa.Array:
+        count = len(offsets)
+        if not isinstance(offsets, range):
+            return pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(offsets)])
+        if count > len(self._row_numbers):
+            self._row_numbers = np.arange(max(count, _MIN_CACHED_ROWS), dtype=np.int64)
+        # Arrow's memory pool reuses pages, whereas the kernel would have to clear new ones for NumPy.
+        memory = pa.allocate_buffer(8 * count)
+        np.add(self._row_numbers[:count], offsets.start, out=np.frombuffer(memory, np.int64))
+        return pa.Array.from_buffers(pa.int64(), count, [None, memory])
+
+    def _constant(self, field: pa.Field, value: object, count: int) -> pa.Array:
+        cached_value, array = self._constants.get(field.name, (None, None))
+        if array is None or cached_value != value or len(array) < count:
+            array = _repeat(value, field.type, max(count, _MIN_CACHED_ROWS))
+            self._constants[field.name] = value, array
+        return array.slice(0, count)
+
+
+def _repeat(value: Any, arrow_type: pa.DataType, count: int) -> pa.Array:
+    """Returns a constant int32 or string array. `pa.scalar` would import pandas, which takes a second."""
+    if not isinstance(value, str):
+        return pa.Array.from_buffers(arrow_type, count, [None, pa.py_buffer(np.full(count, value, np.int32))])
+    text = value.encode()
+    ends = pa.py_buffer(np.array([0, len(text)], np.int32))
+    return pa.repeat(pa.Array.from_buffers(arrow_type, 1, [None, ends, pa.py_buffer(text)])[0], count)
+
+
+def pandas_field(name: str, dtype: Any) -> pa.Field:
+    """Returns the Arrow field for a column of a Ray dataset whose blocks are pandas DataFrames.
+
+    Raises:
+        SchemaMismatch: The dtype does not determine an Arrow type.
+    """
+    import pandas as pd
+
+    advice = "Pass an Arrow schema, such as `ds.map_batches(lambda table: table, batch_format='pyarrow').schema()`."
+    if dtype == np.object_:
+        if pd.get_option("future.infer_string"):
+            raise SchemaMismatch(f"Column {name!r} has the pandas dtype object, which can contain any type. {advice}")
+        return pa.field(name, pa.string())  # Before pandas 3, this is the dtype of text.
+    try:
+        if hasattr(dtype, "element_shape"):  # Ray's tensor dtype needs a sample, because its arrays cannot be empty.
+            shapes = [[size or 1 + row for size in dtype.element_shape] for row in range(2)]
+            kind = pa.array(dtype.construct_array_type()([np.zeros(s, dtype.element_dtype) for s in shapes])).type
+        else:
+            kind = pa.array(pd.array([], dtype)).type
+    except CONVERSION_ERRORS as error:
+        raise SchemaMismatch(
+            f"Column {name!r} has the pandas dtype {dtype}, which has no Arrow type. {advice}"
+        ) from error
+    if isinstance(dtype, pd.CategoricalDtype) and category_class(kind.value_type) is not None:
+        categories = msgspec.json.encode(dtype.categories.tolist())
+        if dtype.ordered or len(categories) <= _MAX_UNORDERED_CATEGORIES_BYTES:
+            return pa.field(name, kind, metadata={CATEGORIES_KEY: categories})
+    return pa.field(name, kind)
+
+
+def to_dataframe(table: pa.Table) -> Any:
+    """Converts a table to a `pandas.DataFrame` without changing a value.
+
+    Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
+    it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
+    nullable dtypes, and the affected nested columns hold Python objects. So do extension types without a pandas dtype.
+    A column of tensors holds one NumPy array for each row.
+
+    Raises:
+        SerializationError: pandas cannot represent a value.
+    """
+    import pandas as pd  # The import takes a second, and many consumers do not need it.
+
+    objects = {}
+    try:
+        for index, field in enumerate(table.schema):
+            kind, column = ColumnType(field), table.column(index)
+            if kind.has_extension and not _has_pandas_dtype(kind):
+                objects[index] = to_objects(column, kind)
+            elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
+                # The chunks together can have more categories than the declared indices can address.
+                wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
+                table = table.set_column(index, field.name, column.cast(wide))
+            elif pa.types.is_nested(field.type) and not all(map(_is_exact_in_numpy, column.chunks)):
+                objects[index] = to_objects(column, kind)
+            if index in objects:
+                table = table.set_column(index, field.name, pa.nulls(len(column)))
+        frame = table.to_pandas()
+    except CONVERSION_ERRORS as error:
+        raise SerializationError(
+            f"Cannot convert the records to a DataFrame ({error}). Use consume_arrow() to read them."
+        ) from error
+    for index, column in enumerate(table.columns):
+        if index in objects:
+            frame.isetitem(index, pd.Series(objects[index], dtype=object))
+        elif column.null_count and pa.types.is_primitive(column.type) and column.type in _nullable_dtypes():
+            frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))
+    return frame
+
+
+def _has_pandas_dtype(kind: ColumnType) -> bool:
+    """Returns whether a column has an extension type that converts itself to pandas, as periods and intervals do."""
+    if kind.tensor is not None or kind.is_pickled or not isinstance(kind.field.type, pa.ExtensionType):
+        return False
+    try:
+        return hasattr(kind.field.type.to_pandas_dtype(), "__from_arrow__")
+    except NotImplementedError:
+        return False
+
+
+def _is_exact_in_numpy(array: pa.Array) -> bool:
+    """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
+    kind, types = array.type, pa.types
+    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+        return _is_exact_in_numpy(array.values)
+    if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
+        return not array.null_count
+    return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+
+
+@functools.cache
+def _nullable_dtypes() -> dict[pa.DataType, Any]:
+    import pandas as pd
+
+    return {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int8(): pd.Int8Dtype(),
+        pa.int16(): pd.Int16Dtype(),
+        pa.int32(): pd.Int32Dtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint8(): pd.UInt8Dtype(),
+        pa.uint16(): pd.UInt16Dtype(),
+        pa.uint32(): pd.UInt32Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }

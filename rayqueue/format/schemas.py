@@ -1,0 +1,190 @@
+"""The Arrow schemas of topics, and helpers that build their columns.
+
+The *log schema* of a topic is the schema of its segments. A default topic has the fields of a Kafka record: `key`,
+`value`, `headers` and `timestamp`. A typed topic has the user's columns, followed by `timestamp`. The record's
+timestamp is therefore always the last column.
+
+A typed topic's columns can have any names. If one of them has the name of a metadata column, such as `timestamp` or
+`offset`, the metadata column is renamed instead. See `metadata_column`.
+
+A log schema has only storage types. If a column was declared with another type, the metadata of its field contains the
+declared field as a serialized, opaque schema. See `column_types`.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Collection, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.format.column_types import ColumnType, read_opaque_schema
+from rayqueue.format.ipc import check_schema_message
+
+TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
+HEADERS_TYPE = pa.map_(pa.string(), pa.binary())
+DEFAULT_SCHEMA = pa.schema(
+    [
+        pa.field("key", pa.binary()),
+        pa.field("value", pa.binary()),
+        pa.field("headers", HEADERS_TYPE),
+        pa.field("timestamp", TIMESTAMP_TYPE, nullable=False),
+    ]
+)
+MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
+MAX_COLUMNS = 1000
+_DECLARED_KEY = b"rayqueue:declared"
+_JOINED_VALUES = 512
+
+
+def _log_field(column: ColumnType) -> pa.Field:
+    if column.is_plain:
+        return column.storage_field
+    column.check_dictionaries()
+    declared = serialize_schema(pa.schema([column.to_field().with_name("")]))
+    return column.storage_field.with_metadata({_DECLARED_KEY: base64.b64encode(declared)})
+
+
+def declared_type(log_field: pa.Field) -> ColumnType:
+    """Returns the declared type of a field of a log schema. Its extension types are opaque.
+
+    Raises:
+        SchemaMismatch: The field's metadata is corrupt.
+    """
+    encoded = (log_field.metadata or {}).get(_DECLARED_KEY)
+    if encoded is None:
+        return ColumnType(log_field)
+    try:
+        column = ColumnType(deserialize_schema(base64.b64decode(encoded)).field(0).with_name(log_field.name))
+    except (ValueError, IndexError) as error:
+        raise SchemaMismatch(f"The declared type of column {log_field.name!r} is corrupt: {error}") from error
+    if column.storage != log_field.type:
+        raise SchemaMismatch(f"The declared type of column {log_field.name!r} does not match its storage type.")
+    return column
+
+
+def leaf_types(kind: pa.DataType) -> list[pa.DataType]:
+    """Returns the types at the leaves of nested lists, maps and structs. Any other type is its own leaf."""
+    return [leaf for i in range(kind.num_fields) for leaf in leaf_types(kind.field(i).type)] or [kind]
+
+
+def metadata_column(name: str, columns: Collection[str]) -> str:
+    """Returns the name of a metadata column, with as many leading underscores as it needs to differ from `columns`."""
+    while name in columns:
+        name = f"_{name}"
+    return name
+
+
+def data_fields(log_schema: pa.Schema) -> list[pa.Field]:
+    """Returns the fields of a log schema without the record's timestamp."""
+    return list(log_schema)[:-1]
+
+
+def typed_log_schema(schema: pa.Schema) -> pa.Schema:
+    """Returns the log schema of a typed topic with the user's `schema`.
+
+    Raises:
+        SchemaMismatch: The number of columns is invalid, a name is repeated, or a type cannot be stored.
+    """
+    names = schema.names
+    if not names or len(names) > MAX_COLUMNS:
+        raise SchemaMismatch(f"A typed topic must have 1 to {MAX_COLUMNS} columns, not {len(names)}.")
+    repeated = sorted({name for name in names if names.count(name) > 1})
+    if repeated:
+        raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
+    fields = [_log_field(ColumnType(field)) for field in schema]
+    return pa.schema([*fields, pa.field(metadata_column("timestamp", names), TIMESTAMP_TYPE, nullable=False)])
+
+
+def parse_typed_schema(data: bytes) -> pa.Schema:
+    """Returns the log schema for the serialized schema of a client, which may be hostile.
+
+    The schema is stored permanently, and every replica of the topic opens it. So this function first performs the
+    operations that a replica needs, on a batch without rows.
+
+    Raises:
+        SchemaMismatch: The bytes are not a schema, or a log cannot use the schema.
+    """
+    check_schema_message(data)
+    try:
+        schema = deserialize_schema(serialize_schema(typed_log_schema(deserialize_schema(data))))
+        empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
+        for column in pa.ipc.read_record_batch(empty.serialize(), schema).columns:
+            column.validate(full=True)
+        for field in schema:
+            declared_type(field)
+    except SchemaMismatch:
+        raise
+    except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
+        raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error
+    return schema
+
+
+def serialize_schema(schema: pa.Schema) -> bytes:
+    """Returns the schema as an IPC message, without its metadata."""
+    return bytes(schema.remove_metadata().serialize())
+
+
+def deserialize_schema(data: bytes) -> pa.Schema:
+    """Returns the schema in an IPC message. Its extension types are opaque.
+
+    Raises:
+        SchemaMismatch: The bytes are not a schema message.
+    """
+    try:
+        return read_opaque_schema(data)
+    except (pa.ArrowException, OSError) as error:
+        raise SchemaMismatch(f"The data is not a serialized Arrow schema: {error}") from error
+
+
+def timestamp_array(times_ms: Sequence[int] | np.ndarray) -> pa.Array:
+    """Returns times in milliseconds since the epoch as an array of `TIMESTAMP_TYPE`. An int64 array is not copied."""
+    values = np.ascontiguousarray(times_ms, np.int64)
+    return pa.Array.from_buffers(TIMESTAMP_TYPE, len(values), [None, pa.py_buffer(values)])
+
+
+def binary_array(values: Sequence[bytes | None]) -> pa.Array:
+    """Returns the values as an Arrow binary array.
+
+    `pa.array` is avoided because its first call imports pandas, which takes half a second and 25 MB.
+
+    Raises:
+        RecordTooLarge: The values have 2 GiB or more in total.
+    """
+    count = len(values)
+    bitmap, null_count = None, 0
+    try:
+        lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
+    except TypeError:
+        valid = np.fromiter((value is not None for value in values), np.bool_, count)
+        bitmap, null_count = pa.py_buffer(np.packbits(valid, bitorder="little")), count - int(np.count_nonzero(valid))
+        values = [value or b"" for value in values]
+        lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
+    size = int(lengths.sum())
+    if size >= 1 << 31:
+        raise RecordTooLarge(f"{size} bytes do not fit into one batch. Lower buffer.memory or send less at once.")
+    offsets = np.zeros(count + 1, dtype=np.int32)
+    np.cumsum(lengths, out=offsets[1:])
+    # One large `join` would get new pages from the kernel for each call, while Arrow's allocator reuses its memory.
+    data = pa.allocate_buffer(size)
+    view, position = memoryview(data).cast("B") if size else memoryview(bytearray()), 0
+    for start in range(0, count, _JOINED_VALUES):
+        joined = b"".join(values[start : start + _JOINED_VALUES])  # type: ignore[arg-type]
+        view[position : position + len(joined)] = joined
+        position += len(joined)
+    return pa.Array.from_buffers(pa.binary(), count, [bitmap, pa.py_buffer(offsets), data], null_count)
+
+
+def nulls(rows: int, kind: pa.DataType) -> pa.Array:
+    """Returns a column of nulls that is small when it is serialized.
+
+    `pa.nulls` uses one large zeroed buffer for all buffers of a map, including the empty ones. Arrow would serialize
+    those in full with every slice of the column.
+    """
+    if not pa.types.is_map(kind):
+        return pa.nulls(rows, kind)
+    bitmap, offsets = pa.py_buffer(bytes(-(-rows // 8))), pa.py_buffer(bytes(4 * (rows + 1)))
+    entries = pa.nulls(0, pa.struct([kind.key_field, kind.item_field]))
+    return pa.Array.from_buffers(kind, rows, [bitmap, offsets], rows, children=[entries])

@@ -1,0 +1,534 @@
+"""The result of `rayqueue.status`, and its formatting as text and as JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+import textwrap
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+from rayqueue.protocol.controller import TopicInfo
+
+WIDTH = 100
+
+
+@dataclass(frozen=True)
+class ProcessStatus:
+    """The state of one process of the cluster.
+
+    Attributes:
+        role: `"coordinator"`, `"broker"`, `"replica"`, `"standby"` for a spare replica actor, `"groups"` for a group
+            coordinator, or `"console"`.
+        broker_id: The broker that the process belongs to, or -1.
+        slot: The number of a replica actor within its broker, or -1.
+        state: `"running"`, `"starting"`, `"waiting"`, `"failed"`, or `"gone"` if the process does not respond.
+        problem: The reason why the process is not running, or `""`.
+        endpoint: The `host:port` that the process listens on, or `""`.
+        pid: The process id on its node.
+        node_id: The id of the Ray node.
+        data_dir: The directory that the process uses.
+        log_file: The path of the log file on its node.
+        started_ms: The time of the most recent start in milliseconds since the epoch, or 0 if it is unknown.
+        coordinator_id: The id of a coordinator, or -1.
+        quorum_role: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
+        drain: For a broker that is out of service, `"removing"`, `"draining"` or `"lost"`. Otherwise `""`.
+        kafka_node_id: For a replica actor, the id by which Kafka clients know it. Otherwise -1.
+    """
+
+    role: str
+    broker_id: int
+    slot: int
+    state: str
+    problem: str
+    endpoint: str
+    pid: int
+    node_id: str
+    data_dir: str
+    log_file: str
+    started_ms: int = 0
+    coordinator_id: int = -1
+    quorum_role: str = ""
+    drain: str = ""
+    kafka_node_id: int = -1
+
+
+@dataclass(frozen=True)
+class PartitionStatus:
+    """The replication state of a partition.
+
+    Attributes:
+        partition: The partition number.
+        leader: The broker id of the leader, or -1 if there is no leader.
+        leader_epoch: A number that increases with every leader election.
+        replicas: The broker ids of all replicas.
+        isr: The broker ids of the in-sync replicas.
+        offline: Whether the partition can be neither read nor written.
+        elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
+        adding: The replicas that a reassignment is adding.
+        removing: The replicas that a reassignment will remove.
+        min_isr: The topic's `min.insync.replicas`.
+        unclean: Whether the leader was chosen in an unclean election, and may lack acknowledged records.
+        suspect: The replicas that found corrupt or missing data and have not recovered yet.
+    """
+
+    partition: int
+    leader: int
+    leader_epoch: int
+    replicas: list[int]
+    isr: list[int]
+    offline: bool
+    elr: list[int] = field(default_factory=list)
+    adding: list[int] = field(default_factory=list)
+    removing: list[int] = field(default_factory=list)
+    min_isr: int = 1
+    unclean: bool = False
+    suspect: list[int] = field(default_factory=list)
+
+    @property
+    def under_replicated(self) -> bool:
+        """Whether a replica is out of sync. Replicas that are being added do not count."""
+        return not set(self.replicas) - set(self.adding) <= set(self.isr)
+
+    @property
+    def under_min_isr(self) -> bool:
+        """Whether writes with `acks=all` are rejected because too few replicas are in sync."""
+        return len(self.isr) < self.min_isr
+
+    @property
+    def reassigning(self) -> bool:
+        """Whether a reassignment is in progress."""
+        return bool(self.adding or self.removing)
+
+    @property
+    def reassignment_wait(self) -> str:
+        """The reason why the reassignment has not completed, or `""` if there is no reassignment."""
+        if not self.reassigning:
+            return ""
+        if self.removing and (suspect := [replica for replica in self.suspect if replica not in self.removing]):
+            return (
+                f"waiting for the suspect replicas on brokers {_ids(suspect)} to recover, because brokers "
+                f"{_ids(self.removing)} may have the only good copy of some records"
+            )
+        if self.offline:
+            return "waiting for the partition to have a leader"
+        lagging = [replica for replica in self.adding if replica not in self.isr] or [
+            replica for replica in self.replicas if replica not in (*self.isr, *self.removing)
+        ]
+        return (
+            f"waiting for brokers {_ids(lagging)} to catch up" if lagging else "waiting for the replicas to be online"
+        )
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        health = {"under_replicated": self.under_replicated, "under_min_isr": self.under_min_isr}
+        reassignment = {"reassigning": self.reassigning, "reassignment_wait": self.reassignment_wait}
+        return {**dataclasses.asdict(self), **health, **reassignment}
+
+
+@dataclass(frozen=True)
+class TopicStatus:
+    """The replication state of a topic.
+
+    Attributes:
+        name: The name of the topic.
+        typed: Whether the topic has a schema.
+        partitions: The partitions, in order.
+    """
+
+    name: str
+    typed: bool
+    partitions: list[PartitionStatus]
+
+
+@dataclass(frozen=True)
+class GroupStatus:
+    """A summary of a consumer group.
+
+    Attributes:
+        group: The group id.
+        state: The same as `GroupSummary.state`.
+        members: The number of members.
+        lag: The total lag in records, or `None` if it is unknown.
+    """
+
+    group: str
+    state: str
+    members: int
+    lag: int | None
+
+
+@dataclass(frozen=True, repr=False)
+class ClusterStatus:
+    """The state of a cluster at one moment. Print it for a summary.
+
+    Attributes:
+        name: The name of the cluster, or `""` if it was queried by address.
+        cluster_id: The cluster's unique id.
+        bootstrap_servers: The broker addresses for clients.
+        needs_token: Whether clients must present the access token.
+        data_dir: The data directory on the coordinator's node, or `""` if the cluster was queried by address.
+        coordinator_epoch: A number that increases whenever a coordinator becomes active.
+        metadata_index: The next index in the metadata log.
+        processes: All processes of the cluster.
+        topics: All topics.
+        problems: One description for each problem. The list is empty if the cluster is healthy.
+        voters: The ids of the coordinators that vote in the metadata quorum.
+        groups: The consumer groups, sorted by name. A very long list is truncated.
+        more_groups: The number of groups that are not listed.
+        console_url: The URL of the web console. It is `None` if the console is disabled or has not started yet, or if
+            the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
+    """
+
+    name: str
+    cluster_id: str
+    bootstrap_servers: str
+    needs_token: bool
+    data_dir: str
+    coordinator_epoch: int
+    metadata_index: int
+    processes: list[ProcessStatus] = field(default_factory=list)
+    topics: list[TopicStatus] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    voters: list[int] = field(default_factory=list)
+    groups: list[GroupStatus] = field(default_factory=list)
+    more_groups: int = 0
+    console_url: str | None = None
+
+    @property
+    def healthy(self) -> bool:
+        """Whether the cluster has no problems."""
+        return not self.problems
+
+    @property
+    def headline(self) -> str:
+        """One sentence that states whether the cluster is healthy."""
+        title = f"{self.name} ({self.cluster_id})" if self.name and self.cluster_id else self.name or self.cluster_id
+        return f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}."
+
+    @property
+    def brokers(self) -> list[ProcessStatus]:
+        """The broker processes, sorted by id."""
+        return [process for process in self.processes if process.role == "broker"]
+
+    @property
+    def coordinator(self) -> ProcessStatus:
+        """The active coordinator, or any coordinator if none is active."""
+        found = [process for process in self.processes if process.role == "coordinator"]
+        return next((process for process in found if process.quorum_role == "active"), found[0])
+
+    @property
+    def partitions(self) -> int:
+        """The total number of partitions."""
+        return sum(len(topic.partitions) for topic in self.topics)
+
+    @property
+    def under_replicated(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that have an out-of-sync replica."""
+        return self._select(lambda p: p.under_replicated)
+
+    @property
+    def under_min_isr(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that have fewer than `min.insync.replicas` in-sync replicas."""
+        return self._select(lambda p: p.under_min_isr)
+
+    @property
+    def reassigning(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that are being reassigned."""
+        return self._select(lambda p: p.reassigning)
+
+    @property
+    def offline(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that can be neither read nor written."""
+        return self._select(lambda p: p.offline)
+
+    @property
+    def unclean(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs whose leader was chosen in an unclean election."""
+        return self._select(lambda p: p.unclean)
+
+    @property
+    def suspect(self) -> list[tuple[str, int]]:
+        """The `(topic, partition)` pairs that have a replica with corrupt or missing data."""
+        return self._select(lambda p: bool(p.suspect))
+
+    def _select(self, predicate: Callable[[PartitionStatus], bool]) -> list[tuple[str, int]]:
+        return [(t.name, p.partition) for t in self.topics for p in t.partitions if predicate(p)]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        counts = {
+            "partitions": self.partitions,
+            "under_replicated": len(self.under_replicated),
+            "under_min_isr": len(self.under_min_isr),
+            "offline": len(self.offline),
+            "reassigning": len(self.reassigning),
+            "unclean": len(self.unclean),
+            "suspect": len(self.suspect),
+        }
+        topics = [
+            {"name": t.name, "typed": t.typed, "partitions": [p.to_dict() for p in t.partitions]} for t in self.topics
+        ]
+        return {**dataclasses.asdict(self), "topics": topics, "healthy": self.healthy, **counts}
+
+    def format(self, verbose: bool = False) -> str:
+        """Format the status as text that fits 100 columns. A longer file path or address is not split.
+
+        Args:
+            verbose: Whether to include every process and every partition.
+        """
+        lines = _wrap(self.headline, "", "  ")
+        problem_counts = {
+            "offline": self.offline,
+            "under-replicated": self.under_replicated,
+            "below min.insync.replicas": self.under_min_isr,
+            "being reassigned": self.reassigning,
+        }
+        counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
+        fields = {
+            "Bootstrap servers": self.bootstrap_servers or "none",
+            "Console": self._console_summary(),
+            "Token": "required" if self.needs_token else "",
+            "Data directory": self.data_dir,
+            "Partitions": ", ".join([f"{self.partitions} total", *counts]),
+        }
+        if verbose:
+            fields["Metadata"] = f"index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}"
+            if self.voters:
+                fields["Voters"] = f"coordinators {_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
+        for label, value in fields.items():
+            prefix = f"  {label:<19}"
+            # The bootstrap servers stay on one line if they fit, so that they can be copied.
+            text = value.replace(",", ", ") if label == "Bootstrap servers" and len(prefix + value) > WIDTH else value
+            lines += _wrap(text, prefix, " " * len(prefix))
+
+        lines += self._process_details() if verbose else self._process_summary()
+        lines += self._partition_details() if verbose else self._topic_summary()
+        groups = [(g.group, g.state, g.members, "-" if g.lag is None else g.lag) for g in self.groups]
+        lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
+        if self.more_groups:
+            lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
+        waits = [
+            f"{t.name}-{p.partition}: {p.reassignment_wait}" for t in self.topics for p in t.partitions if p.reassigning
+        ]
+        if waits:
+            lines += ["", "Reassignments:"]
+        for wait in waits if verbose else _abbreviate(waits):
+            lines += _wrap(wait, "  - ", "    ", break_long_words=True)
+        if self.problems:
+            lines += ["", "Problems:"]
+        for problem in self.problems:
+            lines += _wrap(problem, "  - ", "    ", break_long_words=True)
+        return "\n".join(lines)
+
+    def __repr__(self) -> str:
+        return self.format()
+
+    def _console_summary(self) -> str:
+        consoles = [process for process in self.processes if process.role == "console"]
+        if not consoles or any(process.state == "running" for process in consoles):
+            return self.console_url or ""
+        return consoles[0].state + (f": {consoles[0].problem}" if consoles[0].problem else "")
+
+    def _process_summary(self) -> list[str]:
+        rows = [_process_row(p) for p in self.processes if p.role in ("coordinator", "broker")]
+        return _table(("PROCESS", "STATE", "ENDPOINT", "NODE"), rows)
+
+    def _process_details(self) -> list[str]:
+        rows = [(*_process_row(p), p.pid or "-", _utc(p.started_ms)) for p in self.processes]
+        lines = _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "PID", "STARTED"), rows)
+        for heading, values in (
+            ("Kafka node ids", [(p, str(p.kafka_node_id)) for p in self.processes if p.kafka_node_id >= 0]),
+            ("Directories", [(p, p.data_dir) for p in self.processes if p.data_dir]),
+            ("Log files", [(p, p.log_file) for p in self.processes if p.log_file]),
+        ):
+            if values:
+                lines += ["", f"{heading}:", *(f"  {_process_name(p):<19} {value}" for p, value in values)]
+        return lines
+
+    def _topic_summary(self) -> list[str]:
+        rows = [
+            (
+                topic.name,
+                len(topic.partitions),
+                max((len(p.replicas) - len(p.adding) for p in topic.partitions), default=0),
+                sum(p.under_replicated for p in topic.partitions),
+                sum(p.offline for p in topic.partitions),
+            )
+            for topic in self.topics
+        ]
+        return _table(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFLINE"), rows)
+
+    def _partition_details(self) -> list[str]:
+        rows = [
+            (
+                topic.name,
+                p.partition,
+                "none" if p.leader < 0 else f"{p.leader} (offline)" if p.offline else p.leader,
+                p.leader_epoch,
+                _replicas(p),
+                _ids(p.isr)
+                + (f" (eligible {_ids(p.elr)})" if p.elr else "")
+                + (f" (suspect {_ids(p.suspect)})" if p.suspect else ""),
+            )
+            for topic in self.topics
+            for p in topic.partitions
+        ]
+        return _table(("TOPIC", "PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"), rows)
+
+
+def topic_status(topic: TopicInfo, serving: set[str]) -> TopicStatus:
+    """Describes a topic. `serving` contains the incarnations of the replica actors that are running."""
+    partitions = [
+        PartitionStatus(
+            partition.partition,
+            partition.leader,
+            partition.leader_epoch,
+            partition.replicas,
+            partition.isr,
+            offline=partition.leader < 0 or partition.incarnation not in serving,
+            elr=partition.elr,
+            adding=partition.adding,
+            removing=partition.removing,
+            suspect=partition.suspect,
+            min_isr=int(topic.configs["min.insync.replicas"]),
+            unclean=partition.unclean_epoch == partition.leader_epoch,
+        )
+        for partition in topic.partitions
+    ]
+    return TopicStatus(topic.name, topic.typed, partitions)
+
+
+def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[str]) -> list[str]:
+    """Describe each process that has a problem. Processes that were lost with a node share one message.
+
+    Args:
+        processes: The processes by actor name.
+        nodes: The IDs of the live Ray nodes.
+    """
+    lost: dict[str, list[str]] = {}
+    for p in processes.values():
+        if p.role in ("coordinator", "broker") and p.state == "gone" and p.node_id and p.node_id not in nodes:
+            lost.setdefault(p.node_id, []).append(_process_name(p))
+    problems = [
+        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node, or replace the node."
+        for node_id, names in lost.items()
+    ]
+    for actor, p in processes.items():
+        if p.role == "console" or (p.role, p.state) == ("standby", "starting"):
+            continue  # The cluster does not need these processes to serve requests.
+        if p.state == "gone" and p.node_id in lost:
+            continue
+        if p.state != "running":
+            verb = "has" if p.state == "failed" else "is"
+            problems.append(f"{actor} {verb} {p.state}" + (f": {p.problem}" if p.problem else "."))
+        elif p.problem:
+            problems.append(f"{actor}: {p.problem}")
+    return problems
+
+
+def drain_problems(status: ClusterStatus) -> list[str]:
+    """Describe each broker that is out of service and has replicas that are not moving."""
+    problems = []
+    for broker in status.brokers:
+        partitions = [p for t in status.topics for p in t.partitions if broker.broker_id in p.replicas]
+        if broker.drain and (stuck := sum(broker.broker_id not in p.removing for p in partitions)):
+            problems.append(
+                f"Broker {broker.broker_id} is out of service ({broker.drain}), and {stuck} of its replicas have "
+                "not started to move. They need an online leader and another broker. If no broker is starting, add a "
+                "node or run 'rayqueue broker add'."
+            )
+    return problems
+
+
+def partition_problems(status: ClusterStatus) -> list[str]:
+    """Describe the partitions that have problems, with one message per kind of problem and the most severe first."""
+    kinds = (
+        ("Offline partitions", status.offline),
+        ("Partitions that may have lost acknowledged records in an unclean election", status.unclean),
+        ("Partitions below min.insync.replicas, which reject writes with acks=all", status.under_min_isr),
+        ("Under-replicated partitions", status.under_replicated),
+    )
+    problems = []
+    for label, partitions in kinds:
+        if partitions:
+            names = ", ".join(f"{topic}-{partition}" for topic, partition in partitions[:5])
+            problems.append(f"{label}: {names}" + (f" and {len(partitions) - 5} more" if len(partitions) > 5 else ""))
+    suspect = [_suspect_problem(t.name, p) for t in status.topics for p in t.partitions if p.suspect]
+    return problems + _abbreviate(suspect)
+
+
+def _suspect_problem(topic: str, partition: PartitionStatus) -> str:
+    problem = (
+        f"Partition {topic}-{partition.partition} has corrupt or missing data on brokers {_ids(partition.suspect)}."
+    )
+    if partition.leader in partition.suspect:
+        problem += (
+            f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Run "
+            "`rayqueue log salvage` on its directory, or stop it and run an unclean election. A replica that is out "
+            "of sync may still have the corrupt records intact."
+        )
+    elif partition.offline:
+        problem += " The data will be replicated again when another replica is the leader."
+    else:
+        problem += " The data is being replicated again from the leader."
+    return f"{problem} The reassignment is {partition.reassignment_wait}." if partition.reassigning else problem
+
+
+def _abbreviate(partition_lines: list[str]) -> list[str]:
+    """Keep the first five lines, and replace the others with their number."""
+    omitted = len(partition_lines) - 5
+    return partition_lines[:5] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
+
+
+def _process_name(process: ProcessStatus) -> str:
+    if process.role == "coordinator":
+        return f"coordinator {process.coordinator_id}" if process.coordinator_id >= 0 else "coordinator"
+    suffix = {"broker": "", "replica": f" replica {process.slot}"}.get(process.role, f" {process.role}")
+    return f"broker {process.broker_id}{suffix}"
+
+
+def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
+    state = (process.quorum_role or process.drain or process.state) if process.state == "running" else process.state
+    return _process_name(process), state, process.endpoint or "-", process.node_id[:8] or "-"
+
+
+def _utc(timestamp_ms: int) -> str:
+    if not timestamp_ms:
+        return "-"
+    return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _ids(ids: list[int]) -> str:
+    return ",".join(map(str, ids))
+
+
+def _replicas(partition: PartitionStatus) -> str:
+    """Format the replicas as in "0,-1,+2", where a reassignment removes broker 1 and adds broker 2."""
+    signs = {**dict.fromkeys(partition.removing, "-"), **dict.fromkeys(partition.adding, "+")}
+    return ",".join(f"{signs.get(broker_id, '')}{broker_id}" for broker_id in partition.replicas)
+
+
+def _wrap(text: str, first_indent: str, indent: str, break_long_words: bool = False) -> list[str]:
+    return textwrap.wrap(
+        text,
+        WIDTH,
+        initial_indent=first_indent,
+        subsequent_indent=indent,
+        break_long_words=break_long_words,
+        break_on_hyphens=False,
+    )
+
+
+def _table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
+    """Format a blank line and a table, or nothing if there are no rows. The first column is shortened to fit."""
+    if not rows:
+        return []
+    cells = [list(headings), *([str(cell) for cell in row] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    widths[0] = min(widths[0], max(20, WIDTH - sum(width + 2 for width in widths[1:])))
+    for row in cells:
+        if len(row[0]) > widths[0]:
+            row[0] = row[0][: widths[0] - 3] + "..."
+    return ["", *("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)]

@@ -1,0 +1,1008 @@
+"""The records of the metadata log, and the cluster state that results from replaying them.
+
+Replaying a record is the only way to change the state, so equal logs give equal states. Coordinators replay their own
+Raft log. Brokers, replica actors and group coordinators replay the records that the active coordinator sends them.
+
+A record is a MessagePack array whose first element is a tag. The tag identifies both the type and its version, and it
+is never reused. A reader that meets an unknown tag or an unknown field raises `UnsupportedVersion`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.settings import to_text
+from rayqueue.config.topic import BY_HASH, TopicConfig
+from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
+from rayqueue.protocol.controller import (
+    BrokerInfo,
+    DrainReason,
+    Endpoint,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+from rayqueue.server.raft.messages import Voter
+
+NO_LEADER = -1
+MIN_INSYNC_REPLICAS = "min.insync.replicas"
+# The number of deleted topic ids that the state remembers.
+DELETED_MAX = 10_000
+SNAPSHOT_VERSION = 1
+
+# A replica actor is identified by its broker id and its slot.
+ActorKey = tuple[int, int]
+# Any other process is identified by the id of its broker or coordinator and one of these values in place of a slot.
+ProcessKey = tuple[int, int]
+BROKER, COORDINATOR, GROUPS = -1, -2, -3
+# A cluster has one console, so its key does not depend on the broker.
+CONSOLE: ProcessKey = (0, -4)
+
+_SUPERSEDED_MAX = 16
+_BUILT_IN_CONFIGS = {name: to_text(setting.default) for name, setting in TopicConfig.settings().items()}
+
+# --- Records ---
+
+
+class _Record(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The encoding options of all records."""
+
+
+class ClusterRecord(_Record, frozen=True, tag=1):
+    """The first record of every log."""
+
+    cluster_id: str
+    created_ms: int
+
+
+class BrokerRecord(_Record, frozen=True, tag=2):
+    """Registers and unfences a broker process.
+
+    Attributes:
+        directory_id: The id of the broker's data directory. It distinguishes a returning broker from an empty one.
+        incarnation: A random id that changes with every start of the process.
+        node_id: The id of the Ray node.
+        pool_size: The number of replica actors. Their slots are 0 to `pool_size - 1`.
+        zone: The availability zone of the node, or "".
+    """
+
+    broker_id: int
+    directory_id: str
+    incarnation: str
+    host: str
+    port: int
+    node_id: str
+    pool_size: int
+    zone: str = ""
+
+
+class BrokerFencingRecord(_Record, frozen=True, tag=3):
+    """Fences or unfences a broker. A fenced broker gets no new replicas."""
+
+    broker_id: int
+    fenced: bool
+
+
+class ReplicaActorRecord(_Record, frozen=True, tag=4):
+    """Registers and unfences a replica actor process."""
+
+    broker_id: int
+    slot: int
+    incarnation: str
+    host: str
+    port: int
+
+
+class TopicRecord(_Record, frozen=True, tag=5):
+    """Creates a topic.
+
+    Attributes:
+        schema: The Arrow schema of the log, in IPC format.
+        typed: Whether the user provided a schema.
+        key_column: The key column of a typed topic, or "".
+    """
+
+    name: str
+    topic_id: bytes
+    schema: bytes
+    typed: bool
+    key_column: str
+
+
+class UncleanReplica(_Record, frozen=True):
+    """A replica that left the ISR or the ELR because it may have lost unsynced records.
+
+    Attributes:
+        last_epoch: The leader epoch of its last batch, or -1 if it is unknown or the log is empty.
+        log_end: Its log end offset, or -1 if the replica has not reported it.
+    """
+
+    broker_id: int
+    last_epoch: int = -1
+    log_end: int = -1
+
+
+class PartitionRecord(_Record, frozen=True, tag=6):
+    """The complete state of a partition. See `coordination.partitions` for the rules.
+
+    Attributes:
+        replicas: The broker ids of all replicas, with the preferred leader first.
+        slot: Selects the replica actor on every broker, modulo the broker's pool size. It never changes, so two actors
+            of one broker never use the same partition directory, even if the partition moves away and back.
+        isr: The in-sync replicas.
+        elr: The eligible leader replicas (KIP-966). They are not in the ISR, but have every committed record.
+        leader: A member of the ISR, or `NO_LEADER`.
+        leader_epoch: Increases with every election, and when a replica becomes suspect or is removed.
+        partition_epoch: Increases with every record.
+        unclean: The replicas that had an unclean shutdown while they were in the ISR or the ELR.
+        target: The replicas after the current reassignment, or an empty list if there is no reassignment.
+        adding: The members of `target` that are new. They are the last elements of `replicas`.
+        unclean_epoch: The last leader epoch that began with an unclean election, or -1.
+        offline: The incarnations of the replica actors that cannot open their log.
+        suspect: The replicas that reported corrupt or missing data and have not recovered yet.
+    """
+
+    topic_id: bytes
+    partition: int
+    replicas: list[int]
+    slot: int
+    isr: list[int]
+    elr: list[int]
+    leader: int
+    leader_epoch: int
+    partition_epoch: int
+    unclean: list[UncleanReplica] = []
+    target: list[int] = []
+    adding: list[int] = []
+    unclean_epoch: int = -1
+    offline: list[str] = []
+    suspect: list[int] = []
+
+    @property
+    def replication_factor(self) -> int:
+        """The number of replicas, excluding those that are being added."""
+        return len(self.replicas) - len(self.adding)
+
+    @property
+    def original_replicas(self) -> list[int]:
+        """The replicas, excluding those that are being added."""
+        return self.replicas[: self.replication_factor]
+
+    @property
+    def removing(self) -> list[int]:
+        """The replicas that the current reassignment will remove."""
+        return [replica for replica in self.replicas if replica not in self.target] if self.target else []
+
+    @property
+    def candidates(self) -> set[int]:
+        """The replicas that can become the leader without an unclean election: the ISR, the ELR and `unclean`."""
+        return {*self.isr, *self.elr, *(replica.broker_id for replica in self.unclean)}
+
+    @property
+    def awaits_log_ends(self) -> bool:
+        """Whether the next election must compare the logs of the `unclean` replicas. They must not change meanwhile."""
+        return self.leader == NO_LEADER and not (self.isr or self.elr) and bool(self.unclean)
+
+    def validate(self) -> None:
+        """Asserts the invariants."""
+        replicas = set(self.replicas)
+        assert replicas and len(replicas) == len(self.replicas)
+        assert replicas.issuperset(self.isr) and replicas.issuperset(self.suspect)
+        assert all(replica in replicas and replica not in self.isr for replica in self.elr)
+        assert self.leader == NO_LEADER or self.leader in self.isr
+        assert self.leader_epoch >= 0 and self.partition_epoch >= 0
+        assert self.unclean_epoch <= self.leader_epoch
+        assert self.slot >= 0
+        assert len({replica.broker_id for replica in self.unclean}) == len(self.unclean)
+        if self.target or self.adding:
+            original, target = self.original_replicas, set(self.target)
+            assert original and self.replicas == [*original, *self.adding]
+            assert target <= replicas and len(target) == len(self.target)
+            assert set(self.adding) == target - set(original)
+
+
+class ConfigRecord(_Record, frozen=True, tag=7):
+    """Sets a topic's override of a setting, or removes the override if `value` is `None`."""
+
+    topic_id: bytes
+    name: str
+    value: str | None
+
+
+class RemoveTopicRecord(_Record, frozen=True, tag=8):
+    """Deletes a topic with its partitions and settings."""
+
+    topic_id: bytes
+
+
+class ProducerIdsRecord(_Record, frozen=True, tag=9):
+    """Records that all producer ids below `next_id` have been allocated."""
+
+    next_id: int
+
+
+class ActorFencingRecord(_Record, frozen=True, tag=10):
+    """Fences or unfences a replica actor. The replicas of a fenced actor cannot be elected or join an ISR."""
+
+    broker_id: int
+    slot: int
+    incarnation: str
+    fenced: bool
+
+
+class CoordinatorRecord(_Record, frozen=True, tag=11):
+    """Registers a coordinator process. The coordinator id and the directory id identify its Raft replica."""
+
+    coordinator_id: int
+    directory_id: str
+    incarnation: str
+    host: str
+    port: int
+    node_id: str
+
+    @property
+    def voter(self) -> Voter:
+        """The identity of the coordinator's replica in the quorum."""
+        return Voter(self.coordinator_id, self.directory_id)
+
+
+class ControlledShutdownRecord(_Record, frozen=True, tag=12):
+    """Puts a broker process into controlled shutdown, or cancels the shutdown if `incarnation` is "".
+
+    The broker's replicas then join no ISR, and are elected only if no other replica can be.
+    """
+
+    broker_id: int
+    incarnation: str
+
+
+class ReassignmentThrottleRecord(_Record, frozen=True, tag=13):
+    """Limits the rate at which each replica actor sends to replicas that are being added. 0 means no limit."""
+
+    bytes_per_s: int
+
+
+class GroupActorRecord(_Record, frozen=True, tag=14):
+    """Registers a group coordinator process. It is never fenced, because its groups follow the partition leaders."""
+
+    broker_id: int
+    incarnation: str
+    host: str
+    port: int
+
+
+class BrokerDrainRecord(_Record, frozen=True, tag=15):
+    """Takes a broker out of service, or returns it to service if `reason` is None. See `coordination.drains`.
+
+    Attributes:
+        move_replicas: Whether its replicas can move already. They wait while a replacement broker is starting.
+    """
+
+    broker_id: int
+    reason: DrainReason | None
+    move_replicas: bool = True
+
+
+class ClusterSizeRecord(_Record, frozen=True, tag=16):
+    """Sets the number of brokers that should be in service."""
+
+    brokers: int
+
+
+class RetireCoordinatorRecord(_Record, frozen=True, tag=17):
+    """Makes a coordinator leave the quorum permanently, as soon as the other coordinators can do without it."""
+
+    coordinator_id: int
+
+
+class UnregisterCoordinatorRecord(_Record, frozen=True, tag=18):
+    """Deletes the registration of a coordinator that has left the quorum. Its id can then be reused."""
+
+    coordinator_id: int
+
+
+class LoweredMinIsrRecord(_Record, frozen=True, tag=19):
+    """Marks a topic's override of `min.insync.replicas` as temporary, until the next `ConfigRecord` for that setting.
+
+    Attributes:
+        previous: The override to restore, or `None` if there was none. See `coordination.recovery`.
+    """
+
+    topic_id: bytes
+    previous: str | None
+
+
+class ConsoleRecord(_Record, frozen=True, tag=20):
+    """Registers the process of the web console. It only publishes the address. The controller never waits for it."""
+
+    broker_id: int
+    incarnation: str
+    host: str
+    port: int
+
+
+Record = (
+    ClusterRecord
+    | BrokerRecord
+    | BrokerFencingRecord
+    | ReplicaActorRecord
+    | TopicRecord
+    | PartitionRecord
+    | ConfigRecord
+    | RemoveTopicRecord
+    | ProducerIdsRecord
+    | ActorFencingRecord
+    | CoordinatorRecord
+    | ControlledShutdownRecord
+    | ReassignmentThrottleRecord
+    | GroupActorRecord
+    | BrokerDrainRecord
+    | ClusterSizeRecord
+    | RetireCoordinatorRecord
+    | UnregisterCoordinatorRecord
+    | LoweredMinIsrRecord
+    | ConsoleRecord
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+_record_decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+_batch_decoder = msgspec.msgpack.Decoder(list[bytes])
+
+
+def encode_record(record: Record) -> bytes:
+    """Encodes a record."""
+    return _encode(record)
+
+
+def decode_record(data: bytes | memoryview) -> Record:
+    """Decodes a record.
+
+    Raises:
+        UnsupportedVersion: The record has an unknown type or unknown fields.
+        CorruptRecord: The bytes are not valid MessagePack.
+    """
+    return _decode(_record_decoder, data, "record")
+
+
+def encode_batch(records: Iterable[Record]) -> bytes:
+    """Encodes records as the payload of one Raft entry."""
+    return _encode([_encode(record) for record in records])
+
+
+def split_batch(payload: bytes) -> list[bytes]:
+    """Returns the encoded records in the payload of a Raft entry. Raises the same errors as `decode_record`."""
+    return _decode(_batch_decoder, payload, "record batch")
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview, what: str) -> Any:
+    try:
+        return decoder.decode(data)
+    except msgspec.ValidationError as error:
+        raise UnsupportedVersion(
+            f"This release of rayqueue does not support a metadata {what} ({error}). Upgrade rayqueue on this node to "
+            "the release that wrote it."
+        ) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise CorruptRecord(f"Failed to decode a metadata {what}: {error}") from error
+
+
+# --- State ---
+
+
+class Topic(msgspec.Struct):
+    """The state of a topic. The first five attributes are those of `TopicRecord`.
+
+    Attributes:
+        overrides: The settings that were set on this topic, as text by dotted name.
+        partitions: The partitions, in order.
+        factors: The number of partitions with each replication factor. A reassignment can make them differ.
+    """
+
+    name: str
+    topic_id: bytes
+    schema: bytes
+    typed: bool
+    key_column: str
+    overrides: dict[str, str]
+    partitions: list[PartitionRecord]
+    factors: dict[int, int]
+
+    @property
+    def replication_factor(self) -> int:
+        """The replication factor of the first partition, or 0 if there is none."""
+        return self.partitions[0].replication_factor if self.partitions else 0
+
+    @property
+    def smallest_factor(self) -> int:
+        """The smallest replication factor of any partition."""
+        return min(self.factors, default=0)
+
+
+def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str], replicas: int) -> dict[str, str]:
+    """Returns all settings of a topic as text: its overrides, then the cluster's defaults, then the built-in ones.
+
+    The built-in `min.insync.replicas` is `max(1, replicas - 1)`. If `partition.by` and `partitioner` conflict, the
+    override wins, so the result is valid whenever the overrides are.
+    """
+    merged = {**_BUILT_IN_CONFIGS, MIN_INSYNC_REPLICAS: str(max(1, replicas - 1)), **defaults, **overrides}
+    if merged["partition.by"] and merged["partitioner"] not in BY_HASH:
+        if "partitioner" not in overrides:
+            merged["partitioner"] = "default"
+        elif "partition.by" not in overrides:
+            merged["partition.by"] = ""
+    return merged
+
+
+class ClusterState:
+    """The result of replaying the metadata log.
+
+    Args:
+        topic_defaults: The cluster's default topic settings.
+
+    Attributes:
+        sessions: The number of open sessions of each incarnation that has any. This is the only attribute that is not
+            derived from the log. The active controller maintains it for elections, and it is empty everywhere else.
+        fenced_brokers: The ids of the brokers whose session has expired.
+        fenced_actors: The replica actors whose session has expired.
+        shutting_down: The incarnation of each broker that is in controlled shutdown.
+        drains: The brokers that are out of service.
+        size: The number of brokers that should be in service.
+        replica_counts: The number of replicas on each broker.
+        retiring: The ids of the coordinators that are leaving the quorum.
+        group_actors: The group coordinators by broker id.
+        console: The console that registered last, or None.
+        deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
+            is not listed here, because the metadata may have been restored from a backup.
+        lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
+        reassigning: The topic id and number of each partition that is being reassigned.
+        leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
+    """
+
+    def __init__(self, topic_defaults: Mapping[str, str] | None = None) -> None:
+        self.topic_defaults = dict(topic_defaults or {})
+        self.sessions: Counter[str] = Counter()
+        self.cluster_id = ""
+        self.created_ms = 0
+        self.coordinators: dict[int, CoordinatorRecord] = {}
+        self.brokers: dict[int, BrokerRecord] = {}
+        self.replica_actors: dict[ActorKey, ReplicaActorRecord] = {}
+        self.group_actors: dict[int, GroupActorRecord] = {}
+        self.console: ConsoleRecord | None = None
+        self.fenced_brokers: set[int] = set()
+        self.fenced_actors: set[ActorKey] = set()
+        self.shutting_down: dict[int, str] = {}
+        self.drains: dict[int, BrokerDrainRecord] = {}
+        self.size = 0
+        self.replica_counts: Counter[int] = Counter()
+        self.retiring: set[int] = set()
+        self.topics: dict[str, Topic] = {}
+        self.topics_by_id: dict[bytes, Topic] = {}
+        self.deleted: dict[bytes, None] = {}
+        self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
+        self.reassigning: set[tuple[bytes, int]] = set()
+        self.leaderless: set[tuple[bytes, int]] = set()
+        self.reassignment_throttle = 0
+        self.partition_count = 0
+        self.next_producer_id = 0
+
+    def replay(self, record: Record) -> None:
+        """Applies one record.
+
+        Raises:
+            CorruptRecord: The record is inconsistent with the earlier ones.
+        """
+        match record:
+            case PartitionRecord():
+                self._replay_partition(record)
+            case ClusterRecord():
+                if self.cluster_id and self.cluster_id != record.cluster_id:
+                    raise CorruptRecord(
+                        f"The metadata log has two cluster ids, {self.cluster_id} and {record.cluster_id}."
+                    )
+                self.cluster_id, self.created_ms = record.cluster_id, record.created_ms
+            case CoordinatorRecord():
+                self.coordinators[record.coordinator_id] = record
+            case RetireCoordinatorRecord():
+                self.retiring.add(record.coordinator_id)
+            case UnregisterCoordinatorRecord():
+                self.coordinators.pop(record.coordinator_id, None)
+                self.retiring.discard(record.coordinator_id)
+            case BrokerDrainRecord():
+                if record.reason is None:
+                    self.drains.pop(record.broker_id, None)
+                else:
+                    self.drains[record.broker_id] = record
+            case ClusterSizeRecord():
+                self.size = record.brokers
+            case BrokerRecord():
+                self._replay_broker(record)
+            case BrokerFencingRecord():
+                _set_member(self.fenced_brokers, record.broker_id, record.fenced)
+            case ReplicaActorRecord():
+                self.replica_actors[record.broker_id, record.slot] = record
+                self.fenced_actors.discard((record.broker_id, record.slot))
+            case GroupActorRecord():
+                self.group_actors[record.broker_id] = record
+            case ConsoleRecord():
+                self.console = record
+            case ActorFencingRecord():
+                key = record.broker_id, record.slot
+                if self.incarnation_of(key) != record.incarnation:
+                    raise CorruptRecord(f"The metadata log fences an unregistered process of replica actor {key}.")
+                _set_member(self.fenced_actors, key, record.fenced)
+            case TopicRecord():
+                topic = Topic(record.name, record.topic_id, record.schema, record.typed, record.key_column, {}, [], {})
+                self.topics[record.name] = self.topics_by_id[record.topic_id] = topic
+            case ConfigRecord():
+                overrides = self._created_topic(record.topic_id).overrides
+                if record.value is None:
+                    overrides.pop(record.name, None)
+                else:
+                    overrides[record.name] = record.value
+                if record.name == MIN_INSYNC_REPLICAS:
+                    self.lowered_min_isr.pop(record.topic_id, None)
+            case LoweredMinIsrRecord():
+                self.lowered_min_isr[record.topic_id] = record
+            case RemoveTopicRecord():
+                self._replay_topic_removal(record.topic_id)
+            case ProducerIdsRecord():
+                self.next_producer_id = max(self.next_producer_id, record.next_id)
+            case ControlledShutdownRecord():
+                if record.incarnation:
+                    self.shutting_down[record.broker_id] = record.incarnation
+                else:
+                    self.shutting_down.pop(record.broker_id, None)
+            case ReassignmentThrottleRecord():
+                self.reassignment_throttle = record.bytes_per_s
+
+    def replay_all(self, records: Iterable[Record]) -> None:
+        """Applies records in order."""
+        for record in records:
+            self.replay(record)
+
+    def _replay_broker(self, record: BrokerRecord) -> None:
+        previous = self.brokers.get(record.broker_id, record)
+        self.brokers[record.broker_id] = record
+        self.fenced_brokers.discard(record.broker_id)
+        if self.shutting_down.get(record.broker_id) != record.incarnation:
+            self.shutting_down.pop(record.broker_id, None)
+        for slot in range(record.pool_size, previous.pool_size):
+            self.replica_actors.pop((record.broker_id, slot), None)
+            self.fenced_actors.discard((record.broker_id, slot))
+        if previous.pool_size != record.pool_size:  # The broker's partitions may have moved to other replica actors.
+            for _, partition in self.partitions():
+                if partition.leader == record.broker_id:
+                    self._update_leaderless(partition)
+
+    def _replay_topic_removal(self, topic_id: bytes) -> None:
+        topic = self.topics_by_id.pop(topic_id, None)
+        if topic is not None:  # A snapshot has the removal without the creation.
+            del self.topics[topic.name]
+            self.partition_count -= len(topic.partitions)
+            for partition in topic.partitions:
+                self.replica_counts.subtract(partition.replicas)
+                self.reassigning.discard((topic_id, partition.partition))
+                self.leaderless.discard((topic_id, partition.partition))
+        self.lowered_min_isr.pop(topic_id, None)
+        self.deleted[topic_id] = None
+        if len(self.deleted) > DELETED_MAX:
+            del self.deleted[next(iter(self.deleted))]
+
+    def _replay_partition(self, record: PartitionRecord) -> None:
+        topic = self._created_topic(record.topic_id)
+        old_factor, old_replicas = None, []
+        if record.partition < len(topic.partitions):
+            previous = topic.partitions[record.partition]
+            old_factor, old_replicas = previous.replication_factor, previous.replicas
+            topic.partitions[record.partition] = record
+        elif record.partition == len(topic.partitions):
+            topic.partitions.append(record)
+            self.partition_count += 1
+        else:
+            raise CorruptRecord(
+                f"The metadata log creates partition {record.partition} of topic {topic.name!r}, which has only "
+                f"{len(topic.partitions)} partitions."
+            )
+        if old_replicas != record.replicas:
+            self.replica_counts.subtract(old_replicas)
+            self.replica_counts.update(record.replicas)
+        if old_factor != record.replication_factor:
+            counts = Counter(topic.factors)
+            counts[record.replication_factor] += 1
+            if old_factor is not None:
+                counts[old_factor] -= 1
+            topic.factors = {factor: count for factor, count in sorted(counts.items()) if count}
+        _set_member(self.reassigning, (record.topic_id, record.partition), bool(record.target))
+        self._update_leaderless(record)
+
+    def _update_leaderless(self, partition: PartitionRecord) -> None:
+        leader = self.leader_actor(partition)
+        is_leaderless = leader is None or leader.incarnation in partition.offline
+        _set_member(self.leaderless, (partition.topic_id, partition.partition), is_leaderless)
+
+    def _created_topic(self, topic_id: bytes) -> Topic:
+        topic = self.topics_by_id.get(topic_id)
+        if topic is None:
+            raise CorruptRecord(f"The metadata log uses topic id {topic_id.hex()} before creating it.")
+        return topic
+
+    def snapshot_records(self) -> list[Record]:
+        """Returns a minimal list of records whose replay gives this state."""
+        records: list[Record] = [ClusterRecord(self.cluster_id, self.created_ms)] if self.cluster_id else []
+        records += self.coordinators.values()
+        records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]
+        records += self.brokers.values()
+        records += self.drains.values()
+        records += [BrokerFencingRecord(broker_id, True) for broker_id in sorted(self.fenced_brokers)]
+        records += [ControlledShutdownRecord(*broker) for broker in self.shutting_down.items()]
+        records += self.replica_actors.values()
+        records += [ActorFencingRecord(*key, self.incarnation_of(key), True) for key in sorted(self.fenced_actors)]
+        records += self.group_actors.values()
+        records += [self.console] if self.console else []
+        records += [RemoveTopicRecord(topic_id) for topic_id in self.deleted]
+        for topic in self.topics.values():
+            records.append(TopicRecord(topic.name, topic.topic_id, topic.schema, topic.typed, topic.key_column))
+            records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
+            records += topic.partitions
+        records += self.lowered_min_isr.values()
+        if self.size:
+            records.append(ClusterSizeRecord(self.size))
+        if self.next_producer_id:
+            records.append(ProducerIdsRecord(self.next_producer_id))
+        if self.reassignment_throttle:
+            records.append(ReassignmentThrottleRecord(self.reassignment_throttle))
+        return records
+
+    # --- Queries ---
+
+    def configs(self, topic: Topic) -> dict[str, str]:
+        """Returns all effective settings of a topic, as text by dotted name."""
+        return effective_configs(topic.overrides, self.topic_defaults, topic.smallest_factor)
+
+    def topic_config(self, topic: Topic) -> TopicConfig:
+        """Returns the parsed effective settings of a topic."""
+        return TopicConfig.parse(self.configs(topic))
+
+    def min_insync_replicas(self, topic_id: bytes) -> int:
+        """Returns the effective `min.insync.replicas` of a topic."""
+        return int(self.configs(self.topics_by_id[topic_id])[MIN_INSYNC_REPLICAS])
+
+    def partition(self, topic_id: bytes, number: int) -> PartitionRecord:
+        """Returns a partition.
+
+        Raises:
+            UnknownTopicOrPartition: The partition does not exist.
+        """
+        topic = self.topics_by_id.get(topic_id)
+        if topic is None or not 0 <= number < len(topic.partitions):
+            raise UnknownTopicOrPartition(f"Partition {number} of topic id {topic_id.hex()} does not exist.")
+        return topic.partitions[number]
+
+    def partitions(self) -> Iterator[tuple[Topic, PartitionRecord]]:
+        """Yields all partitions with their topics."""
+        for topic in self.topics.values():
+            for partition in topic.partitions:
+                yield topic, partition
+
+    def partitions_on(self, broker_id: int, slot: int) -> list[tuple[Topic, PartitionRecord]]:
+        """Returns the partitions that have a replica in a replica actor."""
+        return [(topic, p) for topic, p in self.partitions() if self.slot_of(p, broker_id) == slot]
+
+    def slot_of(self, partition: PartitionRecord, broker_id: int) -> int | None:
+        """Returns the slot that hosts a partition on a broker, or `None` if the broker has no replica of it."""
+        if broker_id not in partition.replicas:
+            return None
+        broker = self.brokers.get(broker_id)
+        return partition.slot % broker.pool_size if broker else partition.slot
+
+    def actor_of(self, partition: PartitionRecord, broker_id: int) -> ReplicaActorRecord | None:
+        """Returns the replica actor that hosts a partition on a broker, or `None` if none is registered."""
+        slot = self.slot_of(partition, broker_id)
+        return None if slot is None else self.replica_actors.get((broker_id, slot))
+
+    def leader_actor(self, partition: PartitionRecord) -> ReplicaActorRecord | None:
+        """Returns the leader's replica actor, or `None` if there is no leader or its actor is not registered."""
+        return self.actor_of(partition, partition.leader)
+
+    def incarnation_of(self, key: ProcessKey) -> str:
+        """Returns the registered incarnation of a process, or "" if it has never registered."""
+        number, slot = key
+        process: CoordinatorRecord | BrokerRecord | GroupActorRecord | ReplicaActorRecord | ConsoleRecord | None
+        if key == CONSOLE:
+            process = self.console
+        elif slot == COORDINATOR:
+            process = self.coordinators.get(number)
+        elif slot == BROKER:
+            process = self.brokers.get(number)
+        elif slot == GROUPS:
+            process = self.group_actors.get(number)
+        else:
+            process = self.replica_actors.get(key)
+        return process.incarnation if process else ""
+
+    def is_online(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Returns whether a replica's actor is registered and unfenced, and has not reported its log as offline."""
+        actor = self.actor_of(partition, broker_id)
+        return (
+            actor is not None
+            and (broker_id, actor.slot) not in self.fenced_actors
+            and actor.incarnation not in partition.offline
+        )
+
+    def is_connected(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Returns whether a replica is online and its actor has a session. A dead actor is online until fenced."""
+        actor = self.actor_of(partition, broker_id)
+        return actor is not None and actor.incarnation in self.sessions and self.is_online(partition, broker_id)
+
+    def is_active(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Returns whether a replica is online and its broker is not in controlled shutdown."""
+        return self.is_online(partition, broker_id) and broker_id not in self.shutting_down
+
+    def should_lead(self, partition: PartitionRecord, broker_id: int) -> bool:
+        """Returns whether a replica is active and its broker is in service. Others lead only as a last resort."""
+        return self.is_active(partition, broker_id) and broker_id not in self.drains
+
+    def drain_reason(self, broker_id: int) -> DrainReason | None:
+        """Returns the reason why a broker is out of service, or `None` if it is in service."""
+        drain = self.drains.get(broker_id)
+        return drain.reason if drain else None
+
+    def brokers_in_service(self) -> set[int]:
+        """Returns the ids of the brokers that are not drained. Some of them may be fenced."""
+        return self.brokers.keys() - self.drains.keys()
+
+    def brokers_in_use(self) -> list[BrokerRecord]:
+        """Returns the brokers sorted by id, except the fenced or drained ones that have no replicas."""
+        return [
+            broker
+            for broker_id, broker in sorted(self.brokers.items())
+            if self.replica_counts[broker_id] or not (broker_id in self.fenced_brokers or broker_id in self.drains)
+        ]
+
+    def group_brokers(self) -> set[int]:
+        """Returns the brokers that need a group coordinator because they have a replica of the offsets topic."""
+        topic = self.topics.get(GROUPS_TOPIC)
+        return {broker_id for partition in topic.partitions for broker_id in partition.replicas} if topic else set()
+
+    def console_broker(self) -> int | None:
+        """Returns the broker whose node runs the console.
+
+        The console starts at the lowest id, and keeps its address for as long as its broker is in service.
+        """
+        in_service = self.brokers_in_service()
+        if self.console is not None and self.console.broker_id in in_service:
+            return self.console.broker_id
+        return min(in_service, default=None)
+
+    def validate(self) -> None:
+        """Asserts the invariants."""
+        assert self.brokers.keys() >= self.fenced_brokers | self.shutting_down.keys() | self.group_actors.keys()
+        assert self.brokers.keys() >= self.drains.keys() and self.coordinators.keys() >= self.retiring
+        assert self.replica_actors.keys() >= self.fenced_actors
+        assert self.replica_counts == Counter(replica for _, one in self.partitions() for replica in one.replicas)
+        for (broker_id, slot), actor in self.replica_actors.items():
+            assert (actor.broker_id, actor.slot) == (broker_id, slot)
+            assert 0 <= slot < self.brokers[broker_id].pool_size
+        assert len(self.topics) == len(self.topics_by_id)
+        reassigning = set()
+        for name, topic in self.topics.items():
+            assert name == topic.name and self.topics_by_id.get(topic.topic_id) is topic
+            assert topic.factors == dict(Counter(partition.replication_factor for partition in topic.partitions))
+            for number, partition in enumerate(topic.partitions):
+                assert partition.partition == number
+                partition.validate()
+                assert (topic.topic_id, number) in self.leaderless or self.leader_actor(partition) is not None
+                if partition.target:
+                    reassigning.add((topic.topic_id, number))
+        assert reassigning == self.reassigning
+        assert self.partition_count == sum(len(topic.partitions) for topic in self.topics.values())
+
+
+def _set_member(members: set[Any], item: Any, is_member: bool) -> None:
+    if is_member:
+        members.add(item)
+    else:
+        members.discard(item)
+
+
+class _ImageSnapshot(_Record, frozen=True, tag=SNAPSHOT_VERSION):
+    end: int
+    records: list[bytes]
+    superseded: list[tuple[int, int, list[str]]]
+    registered: list[tuple[int, int, int]]
+
+
+_snapshot_decoder = msgspec.msgpack.Decoder(_ImageSnapshot)
+
+
+class MetadataImage:
+    """The cluster state, together with the position in the log and the history of registrations.
+
+    Every coordinator has an image of the committed log. The controller has a second image that also includes its
+    uncommitted records, so that each request sees the effects of the previous one.
+
+    The arguments are those of `ClusterState`.
+
+    Attributes:
+        state: The cluster state.
+        end: The number of records replayed, which is the index of the next record.
+        registered: For each process, the value of `end` immediately after its registration.
+    """
+
+    def __init__(self, topic_defaults: Mapping[str, str] | None = None) -> None:
+        self.state = ClusterState(topic_defaults)
+        self.end = 0
+        self.registered: dict[ProcessKey, int] = {}
+        self._superseded: dict[ProcessKey, deque[str]] = {}
+
+    def __repr__(self) -> str:
+        return f"MetadataImage({self.state.cluster_id!r}, {self.end} records)"
+
+    def replay(self, record: Record) -> None:
+        """Applies one record.
+
+        Raises:
+            CorruptRecord: The record is inconsistent with the earlier ones.
+        """
+        match record:
+            case ReplicaActorRecord():
+                self._register((record.broker_id, record.slot), record.incarnation)
+            case CoordinatorRecord():
+                self._register((record.coordinator_id, COORDINATOR), record.incarnation)
+            case GroupActorRecord():
+                self._register((record.broker_id, GROUPS), record.incarnation)
+            case ConsoleRecord():
+                self._register(CONSOLE, record.incarnation)
+            case BrokerRecord():
+                for broker_id, slot in self.state.replica_actors:
+                    if broker_id == record.broker_id and slot >= record.pool_size:
+                        self._supersede((broker_id, slot))
+                self._register((record.broker_id, BROKER), record.incarnation)
+            case _:
+                pass
+        self.state.replay(record)
+        self.end += 1
+
+    def _register(self, key: ProcessKey, incarnation: str) -> None:
+        if incarnation != self.state.incarnation_of(key):
+            self.registered[key] = self.end + 1
+            self._supersede(key)
+
+    def _supersede(self, key: ProcessKey) -> None:
+        if incarnation := self.state.incarnation_of(key):
+            self._superseded.setdefault(key, deque(maxlen=_SUPERSEDED_MAX)).append(incarnation)
+
+    def is_superseded(self, key: ProcessKey, incarnation: str) -> bool:
+        """Returns whether a newer incarnation of a process has registered, or its slot has been removed."""
+        return incarnation in self._superseded.get(key, ())
+
+    def records(self) -> list[bytes]:
+        """Returns the encoded `ClusterState.snapshot_records`."""
+        return [_encode(record) for record in self.state.snapshot_records()]
+
+    def dump(self, records: list[bytes] | None = None) -> bytes:
+        """Encodes the image as a snapshot. Pass the result of `records` to avoid computing it twice."""
+        superseded = [(*key, list(incarnations)) for key, incarnations in self._superseded.items()]
+        registered = [(*key, index) for key, index in self.registered.items()]
+        return _encode(_ImageSnapshot(self.end, self.records() if records is None else records, superseded, registered))
+
+    @classmethod
+    def load(cls, data: bytes, topic_defaults: Mapping[str, str] | None = None) -> MetadataImage:
+        """Decodes a snapshot. Empty `data` gives an empty image. Raises the same errors as `decode_record`."""
+        image = cls(topic_defaults)
+        if not data:
+            return image
+        snapshot: _ImageSnapshot = _decode(_snapshot_decoder, data, "snapshot")
+        image.state.replay_all(map(decode_record, snapshot.records))
+        image.end = snapshot.end
+        image.registered = {(number, slot): index for number, slot, index in snapshot.registered}
+        for number, slot, incarnations in snapshot.superseded:
+            image._superseded[number, slot] = deque(incarnations, maxlen=_SUPERSEDED_MAX)
+        return image
+
+
+@dataclass(frozen=True)
+class ControllerResult:
+    """The result of a request handler. A handler changes nothing itself.
+
+    Attributes:
+        records: The records to append atomically.
+        response: The response to send when they are committed. The controller sets `ChangeResponse.index`.
+        awaited_actors: Returns the replica actors that must apply the records before the response is sent. It is
+            called again after each event, because leaders can change in the meantime.
+        await_disconnected: Whether to wait also for actors that have no session.
+        timeout_ms: The maximum time to wait.
+        on_timeout: Builds the response if some actors have not applied the records in time, from the original response
+            and those actors. Without it, the request fails with `RequestTimeout`.
+    """
+
+    records: list[Record]
+    response: Any
+    awaited_actors: Callable[[], frozenset[ActorKey]] = frozenset
+    await_disconnected: bool = False
+    timeout_ms: int = 30_000
+    on_timeout: Callable[[Any, frozenset[ActorKey]], Any] | None = None
+
+
+# --- Metadata responses ---
+
+
+def describe_cluster(
+    state: ClusterState, request: MetadataRequest, index: int, coordinator: tuple[str, int], coordinator_epoch: int
+) -> MetadataResponse:
+    """Builds the response to a metadata request. Topics that do not exist are omitted.
+
+    Args:
+        state: The cluster state.
+        request: The request.
+        index: The number of records that `state` has replayed.
+        coordinator: The host and port of the active coordinator.
+        coordinator_epoch: Its epoch.
+    """
+    names = sorted(state.topics) if request.topics is None else dict.fromkeys(request.topics)
+    brokers = [_describe_broker(state, broker) for broker in state.brokers_in_use()]
+    topics = [describe_topic(state, state.topics[name]) for name in names if name in state.topics]
+    return MetadataResponse(state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics)
+
+
+def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
+    return BrokerInfo(
+        broker_id=broker.broker_id,
+        host=broker.host,
+        port=broker.port,
+        node_id=broker.node_id,
+        incarnation=broker.incarnation,
+        alive=broker.broker_id not in state.fenced_brokers,
+        zone=broker.zone,
+        drain=state.drain_reason(broker.broker_id),
+    )
+
+
+def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
+    """Describes a topic with its effective settings and its partitions."""
+    partitions = [_describe_partition(state, partition) for partition in topic.partitions]
+    return TopicInfo(
+        topic.name,
+        topic.topic_id,
+        topic.schema,
+        topic.typed,
+        topic.key_column,
+        state.configs(topic),
+        partitions,
+        sorted(topic.overrides),
+    )
+
+
+def _describe_partition(state: ClusterState, partition: PartitionRecord) -> PartitionInfo:
+    leader = state.leader_actor(partition)
+    followers = [
+        Endpoint(broker_id, actor.host, actor.port, actor.incarnation)
+        for broker_id in partition.isr
+        if broker_id != partition.leader
+        and state.is_online(partition, broker_id)
+        and (actor := state.actor_of(partition, broker_id))
+    ]
+    return PartitionInfo(
+        partition=partition.partition,
+        leader=partition.leader if leader else NO_LEADER,
+        leader_epoch=partition.leader_epoch,
+        replicas=partition.replicas,
+        isr=partition.isr,
+        host=leader.host if leader else "",
+        port=leader.port if leader else 0,
+        incarnation=leader.incarnation if leader else "",
+        followers=followers,
+        elr=partition.elr,
+        adding=partition.adding,
+        removing=partition.removing,
+        unclean_epoch=partition.unclean_epoch,
+        suspect=partition.suspect,
+        leader_online=state.is_online(partition, partition.leader),
+    )

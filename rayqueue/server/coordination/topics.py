@@ -1,0 +1,479 @@
+"""The controller's handlers for topics: creation, deletion, new partitions and settings.
+
+Requests come from clients, so every field is validated. An error affects only its own topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, check_topic_name
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import (
+    ConfigError,
+    InvalidPartitions,
+    InvalidReplicaAssignment,
+    InvalidTopic,
+    RayQueueError,
+    RequestTimeout,
+    SchemaMismatch,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+)
+from rayqueue.protocol.controller import (
+    MAX_SCHEMA_BYTES,
+    AlterConfigRequest,
+    CreateGroupsTopic,
+    CreatePartitionsRequest,
+    CreateTopicsRequest,
+    DeleteTopicsRequest,
+    DrainReason,
+    NamedError,
+    ReplicaAssignment,
+    TopicSpec,
+    TopicsResponse,
+)
+from rayqueue.server.coordination.brokers import SessionTimeouts
+from rayqueue.server.coordination.metadata import (
+    MIN_INSYNC_REPLICAS,
+    ActorKey,
+    ClusterState,
+    ConfigRecord,
+    ControllerResult,
+    PartitionRecord,
+    Record,
+    RemoveTopicRecord,
+    Topic,
+    TopicRecord,
+    effective_configs,
+)
+from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
+from rayqueue.server.coordination.placement import PORT_MAX, ReplicaPlacer
+
+TOPIC_ID_BYTES = 16
+# The offsets topic ignores the cluster's topic defaults. It is always read in full, so it is compacted. Its segments
+# are small, because the active segment is never compacted.
+GROUPS_TOPIC_SETTINGS = {
+    "cleanup.policy": "compact",
+    "segment.bytes": str(16 << 20),
+    "retention.ms": "-1",
+    "retention.bytes": "-1",
+    "retention.records": "-1",
+    "message.timestamp.type": "CreateTime",
+    "unclean.leader.election.enable": "false",
+}
+# The settings of an internal topic that an operator may change. The others could delete offsets or reject commits.
+INTERNAL_TOPIC_ALTERABLE_SETTINGS = (
+    "flush.messages",
+    "flush.ms",
+    "max.compaction.lag.ms",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+    "min.insync.replicas",
+    "segment.bytes",
+    "segment.ms",
+    "unclean.leader.election.enable",
+)
+# The largest record in the offsets topic is a member's assignment, which takes about ten bytes per partition.
+GROUPS_RECORD_BYTES_MAX = 8 * 1024 * 1024
+
+# For each topic name, a function that returns the replica actors that must apply the change.
+_Waits = Mapping[str, Callable[[], frozenset[ActorKey]]]
+
+
+class Schemas(Protocol):
+    """The Arrow operations that the controller needs. They are injected, so this package does not import pyarrow."""
+
+    def log_schema(self, user_schema: bytes) -> bytes:
+        """Converts a user's IPC schema, or b"" for an untyped topic, to the log's schema. Raises `SchemaMismatch`."""
+        ...
+
+    def columns(self, log_schema: bytes) -> dict[str, bool]:
+        """Returns the columns except `timestamp`, and for each whether it can be hashed."""
+        ...
+
+
+@dataclass(frozen=True)
+class ControllerContext:
+    """The controller's inputs other than the metadata log.
+
+    Attributes:
+        config: The cluster's settings.
+        schemas: The Arrow operations.
+        new_topic_id: Returns 16 random bytes.
+        timeouts: The session timeouts.
+    """
+
+    config: BrokerConfig
+    schemas: Schemas
+    new_topic_id: Callable[[], bytes]
+    timeouts: SessionTimeouts = field(default_factory=SessionTimeouts)
+
+
+# --- Handlers ---
+
+
+def create_topics(state: ClusterState, request: CreateTopicsRequest, context: ControllerContext) -> ControllerResult:
+    """Creates topics. The response waits until their leaders are serving.
+
+    It also waits for the unfenced leaders of a topic that already exists, because that topic may be only a moment old.
+    """
+    creator = TopicCreator(state, context)
+    results = []
+    for spec in request.topics:
+        try:
+            creator.add(spec)
+            results.append(NamedError(spec.name))
+        except RayQueueError as error:
+            results.append(NamedError(spec.name, error.code, str(error)))
+    if request.validate_only:
+        return _validated(results)
+    return _await_leaders(creator.records, results, creator.waits, request.timeout_ms)
+
+
+def create_groups_topic(
+    state: ClusterState, request: CreateGroupsTopic, context: ControllerContext
+) -> ControllerResult:
+    """Creates the offsets topic unless it exists. The response waits until its leaders are serving."""
+    if topic := state.topics.get(GROUPS_TOPIC):
+        return _unchanged(state, topic, request.timeout_ms)
+    config = context.config
+    factor = config.offsets_topic_replication_factor or -1
+    max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
+    settings = {**GROUPS_TOPIC_SETTINGS, "max.message.bytes": str(max_message_bytes)}
+    creator = TopicCreator(state, context)
+    try:
+        creator.create(TopicSpec(GROUPS_TOPIC, config.offsets_topic_num_partitions, factor, settings, b"", ""))
+    except RayQueueError as error:
+        return _failed(GROUPS_TOPIC, error)
+    return _await_leaders(creator.records, [NamedError(GROUPS_TOPIC)], creator.waits, request.timeout_ms)
+
+
+class TopicCreator:
+    """Builds the records for the topics of one request. Each topic sees the names and the load of the earlier ones."""
+
+    def __init__(self, state: ClusterState, context: ControllerContext) -> None:
+        self.records: list[Record] = []
+        self.waits: dict[str, Callable[[], frozenset[ActorKey]]] = {}
+        self._state = state
+        self._context = context
+        self._placer = ReplicaPlacer(state)
+        self._names = set(state.topics)
+        self._ids = set(state.topics_by_id)
+        self._partition_count = state.partition_count
+        self._schema_bytes = 0
+
+    def add(self, spec: TopicSpec) -> None:
+        """Creates a user's topic. A known topic id identifies a retry, which succeeds without a change."""
+        check_topic_name(spec.name)
+        if spec.name in INTERNAL_TOPICS:
+            raise InvalidTopic(f"The topic name {spec.name!r} is reserved. Choose a different name.")
+        if spec.topic_id in self._state.deleted:
+            return  # The first attempt created the topic, and it has been deleted since. Its id must not be reused.
+        if topic := self._state.topics.get(spec.name):
+            is_retry = topic.topic_id == spec.topic_id
+            self.waits[spec.name] = partial(_leader_actors, self._state, topic.topic_id, include_fenced=is_retry)
+            if is_retry:
+                return
+        self.create(spec)
+
+    def create(self, spec: TopicSpec) -> None:
+        """Validates and creates a topic, which may be internal."""
+        if spec.name in self._names:
+            raise TopicAlreadyExists(
+                f"Topic {spec.name!r} already exists. Pass exist_ok=True (--exist-ok) to accept an existing topic."
+            )
+        if len(spec.topic_id) not in (0, TOPIC_ID_BYTES) or spec.topic_id in self._ids:
+            raise InvalidTopic(
+                f"The id of topic {spec.name!r} must be {TOPIC_ID_BYTES} bytes that no other topic uses."
+            )
+        config, schemas = self._context.config, self._context.schemas
+        count, factor = topic_size(self._state, config, spec)
+        _check_new_partitions(count, self._partition_count, config.max_partitions)
+        if not spec.assignments:
+            self._placer.check(factor)
+        overrides = normalize_overrides(spec.configs, config.socket_request_max_bytes)
+        configs = {**config.topic_defaults, **overrides}
+        check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
+        if self._schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
+            raise SchemaMismatch(
+                f"The schema of topic {spec.name!r} has {len(spec.schema)} bytes, but the schemas of one request can "
+                f"have {MAX_SCHEMA_BYTES} in total. Use fewer fields, shorter names or less field metadata."
+            )
+        self._schema_bytes += len(spec.schema)
+        schema, typed = schemas.log_schema(spec.schema), bool(spec.schema)
+        _check_keys(schemas.columns(schema), typed, spec.key_column, configs)
+
+        topic_id = spec.topic_id or self._context.new_topic_id()
+        partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
+        self.records.append(TopicRecord(spec.name, topic_id, schema, typed, spec.key_column))
+        self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
+        self.records += partitions
+        self.waits[spec.name] = partial(_leader_actors, self._state, topic_id)
+        self._ids.add(topic_id)
+        self._names.add(spec.name)
+        self._partition_count += count
+
+
+def topic_size(state: ClusterState, config: BrokerConfig, spec: TopicSpec) -> tuple[int, int]:
+    """Returns the number of partitions and the replication factor of a new topic, with the defaults applied."""
+    if spec.assignments:
+        return len(spec.assignments), len(spec.assignments[0].replicas)
+    count = config.num_partitions if spec.partitions == -1 else spec.partitions
+    if spec.replication_factor != -1:
+        return count, spec.replication_factor
+    # Fenced brokers count too. Otherwise a topic created during an outage would keep fewer replicas permanently.
+    in_service = len(state.brokers_in_service())
+    draining = sum(drain.reason is DrainReason.NODE_DRAIN for drain in state.drains.values())
+    brokers = max(in_service, min(in_service + draining, state.size))
+    return count, config.default_replication_factor or max(1, min(DEFAULT_REPLICAS_MAX, brokers))
+
+
+def _new_partitions(
+    placer: ReplicaPlacer, topic_id: bytes, numbers: range, factor: int, chosen: list[ReplicaAssignment] | None
+) -> list[Record]:
+    if chosen is None:
+        assignments = [placer.place(factor) for _ in numbers]
+    elif len(chosen) == len(numbers):
+        assignments = [placer.assign(one.replicas, one.slot, factor) for one in chosen]
+    else:
+        raise InvalidReplicaAssignment(f"There are {len(chosen)} assignments for {len(numbers)} new partitions.")
+    records: list[Record] = []
+    for number, (replicas, slot) in zip(numbers, assignments, strict=True):
+        # A fenced actor starts outside the ISR. It will not be fenced again, so nothing would remove it.
+        isr = [broker_id for broker_id in replicas if placer.is_unfenced(broker_id, slot)] or list(replicas)
+        records.append(PartitionRecord(topic_id, number, replicas, slot, isr, [], isr[0], 0, 0))
+    return records
+
+
+def create_partitions(
+    state: ClusterState, request: CreatePartitionsRequest, context: ControllerContext
+) -> ControllerResult:
+    """Increases the number of partitions of a topic. The current number is accepted, so that a retry succeeds."""
+    try:
+        topic = _find_topic(state, request.name)
+        if topic.name in INTERNAL_TOPICS:
+            raise InvalidTopic(f"Cannot add partitions to the internal topic {topic.name!r}. Its groups would move.")
+        current = len(topic.partitions)
+        if request.partitions == current:
+            return _unchanged(state, topic, request.timeout_ms)
+        if request.partitions < current:
+            raise InvalidPartitions(
+                f"Topic {topic.name!r} has {current} partitions. The new total must be greater than that, not "
+                f"{request.partitions}."
+            )
+        _check_new_partitions(request.partitions - current, state.partition_count, context.config.max_partitions)
+        numbers = range(current, request.partitions)
+        placer = ReplicaPlacer(state)
+        records = _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, request.assignments)
+    except RayQueueError as error:
+        return _failed(request.name, error)
+    if request.validate_only:
+        return _validated([NamedError(topic.name)])
+    waits = {topic.name: partial(_leader_actors, state, topic.topic_id, first=current)}
+    return _await_leaders(records, [NamedError(topic.name)], waits, request.timeout_ms)
+
+
+def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:
+    """Deletes topics. The response waits until the connected replica actors have removed their replicas."""
+    records: list[Record] = []
+    results = []
+    waits: dict[str, Callable[[], frozenset[ActorKey]]] = {}
+    for name in request.names:
+        try:
+            topic = _find_topic(state, name)
+            if request.topic_ids.get(name, topic.topic_id) != topic.topic_id:
+                raise UnknownTopicOrPartition(f"Topic {name!r} has been deleted and created again.")
+            if name in INTERNAL_TOPICS:
+                raise InvalidTopic(f"Cannot delete the internal topic {name!r}, which stores all group offsets.")
+            if name in waits:
+                raise UnknownTopicOrPartition(f"Topic {name!r} is listed twice.")
+        except RayQueueError as error:
+            results.append(NamedError(name, error.code, str(error)))
+            continue
+        waits[name] = _hosting_actors(state, topic).copy
+        records.append(RemoveTopicRecord(topic.topic_id))
+        results.append(NamedError(name))
+    progress = "The topic was deleted from the metadata, but its replicas have not all been removed yet."
+    return _await_actors(records, results, waits, request.timeout_ms, progress, await_disconnected=False)
+
+
+def alter_config(state: ClusterState, request: AlterConfigRequest, context: ControllerContext) -> ControllerResult:
+    """Sets and removes overrides of a topic atomically. The response waits for the connected replica actors."""
+    try:
+        topic = _find_topic(state, request.name)
+        changes = {TopicConfig.lookup(key).name: value for key, value in request.configs.items()}
+        if len(changes) < len(request.configs):
+            raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
+        protected = sorted(changes.keys() - INTERNAL_TOPIC_ALTERABLE_SETTINGS)
+        if topic.name in INTERNAL_TOPICS and protected:
+            raise InvalidTopic(
+                f"Cannot change {', '.join(protected)} of the internal topic {topic.name!r}. The settings that can be "
+                f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
+            )
+        merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
+        overrides = normalize_overrides(merged, context.config.socket_request_max_bytes)
+        configs = {**context.config.topic_defaults, **overrides}
+        if MIN_INSYNC_REPLICAS in changes:
+            check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
+        _check_keys(context.schemas.columns(topic.schema), topic.typed, topic.key_column, configs)
+    except RayQueueError as error:
+        return _failed(request.name, error)
+    if request.validate_only:
+        return _validated([NamedError(topic.name)])
+    changed = [name for name in sorted(changes) if overrides.get(name) != topic.overrides.get(name)]
+    records: list[Record] = [ConfigRecord(topic.topic_id, name, overrides.get(name)) for name in changed]
+    if MIN_INSYNC_REPLICAS in changed:
+        effective = effective_configs(overrides, state.topic_defaults, topic.smallest_factor)
+        records += clear_elrs(topic.partitions, int(effective[MIN_INSYNC_REPLICAS]))
+    waits = {topic.name: _hosting_actors(state, topic).copy}
+    progress = "The settings were changed, but they are not in effect on every replica yet."
+    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)
+
+
+def _find_topic(state: ClusterState, name: str) -> Topic:
+    topic = state.topics.get(name)
+    if topic is None:
+        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist. Run `rayqueue topic list` to see all topics.")
+    return topic
+
+
+# --- Responses ---
+
+
+def _failed(name: str, error: RayQueueError) -> ControllerResult:
+    return ControllerResult([], TopicsResponse(-1, [NamedError(name, error.code, str(error))]))
+
+
+def _validated(results: list[NamedError]) -> ControllerResult:
+    return ControllerResult([], TopicsResponse(-1, results))
+
+
+def _unchanged(state: ClusterState, topic: Topic, timeout_ms: int) -> ControllerResult:
+    waits = {topic.name: partial(_leader_actors, state, topic.topic_id, include_fenced=False)}
+    return _await_leaders([], [NamedError(topic.name)], waits, timeout_ms)
+
+
+def _await_leaders(
+    records: list[Record], results: list[NamedError], waits: _Waits, timeout_ms: int
+) -> ControllerResult:
+    progress = "The partitions were created, but they are not all being served yet."
+    return _await_actors(records, results, waits, timeout_ms, progress, await_disconnected=True)
+
+
+def _await_actors(
+    records: list[Record],
+    results: list[NamedError],
+    waits: _Waits,
+    timeout_ms: int,
+    progress: str,
+    await_disconnected: bool,
+) -> ControllerResult:
+    """Builds a result that waits for replica actors. After the timeout, each delayed topic gets `RequestTimeout`."""
+
+    def awaited_actors() -> frozenset[ActorKey]:
+        return frozenset(key for actors_of_topic in waits.values() for key in actors_of_topic())
+
+    def with_timeout(result: NamedError, missing: frozenset[ActorKey]) -> NamedError:
+        delayed = [] if result.error or result.name not in waits else sorted(waits[result.name]() & missing)
+        if not delayed:
+            return result
+        actors = ", ".join(f"broker {broker_id} slot {slot}" for broker_id, slot in delayed)
+        message = f"{progress} Timed out waiting for {actors}. Run `rayqueue status` to see which processes are down."
+        return NamedError(result.name, RequestTimeout.code, message)
+
+    def on_timeout(response: TopicsResponse, missing: frozenset[ActorKey]) -> TopicsResponse:
+        return TopicsResponse(response.index, [with_timeout(result, missing) for result in response.results])
+
+    response = TopicsResponse(-1, results)
+    return ControllerResult(records, response, awaited_actors, await_disconnected, timeout_ms, on_timeout)
+
+
+def _hosting_actors(state: ClusterState, topic: Topic) -> frozenset[ActorKey]:
+    """Returns the replica actors that host a replica of the topic."""
+    return frozenset(
+        (broker_id, slot)
+        for partition in topic.partitions
+        for broker_id in partition.replicas
+        if (slot := state.slot_of(partition, broker_id)) is not None
+    )
+
+
+def _leader_actors(
+    state: ClusterState, topic_id: bytes, first: int = 0, include_fenced: bool = True
+) -> frozenset[ActorKey]:
+    """Returns the actors, registered or not, that lead the partitions from `first` on. A deleted topic has none."""
+    topic = state.topics_by_id.get(topic_id)
+    actors = frozenset(
+        (partition.leader, slot)
+        for partition in (topic.partitions[first:] if topic else [])
+        if (slot := state.slot_of(partition, partition.leader)) is not None
+    )
+    return actors if include_fenced else actors - state.fenced_actors
+
+
+# --- Validation ---
+
+
+def check_cluster_config(config: BrokerConfig) -> None:
+    """Raises `ConfigError` if the cluster's settings contradict each other."""
+    normalize_overrides(config.topic_defaults, config.socket_request_max_bytes)
+    if config.topic_defaults.get("partition.by"):
+        raise ConfigError("partition.by cannot be set for the whole cluster. Set it on the topic.")
+    factor = config.default_replication_factor or DEFAULT_REPLICAS_MAX
+    check_min_insync(config.topic_defaults.get(MIN_INSYNC_REPLICAS), factor, "the cluster (default.replication.factor)")
+    if config.port > PORT_MAX:
+        raise ConfigError(
+            f"port must be at most {PORT_MAX}, not {config.port}, because the other processes use the ports above it."
+        )
+
+
+def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dict[str, str]:
+    """Validates topic settings, and returns them with dotted names and canonical values.
+
+    Raises:
+        ConfigError: A setting is unknown, invalid or given twice, or it contradicts another one.
+    """
+    TopicConfig.parse(given)
+    overrides = TopicConfig.to_texts(given)
+    if int(overrides.get("max.message.bytes", 0)) > max_request_bytes:
+        raise ConfigError(
+            f"max.message.bytes={overrides['max.message.bytes']} exceeds the brokers' "
+            f"socket.request.max.bytes={max_request_bytes}. Lower it, or restart the cluster with a higher limit."
+        )
+    return overrides
+
+
+def _check_new_partitions(count: int, cluster_count: int, limit: int) -> None:
+    if count < 1:
+        raise InvalidPartitions(f"A topic must have at least 1 partition, not {count}.")
+    if cluster_count + count > limit:
+        raise InvalidPartitions(
+            f"Cannot add {count} partitions. The cluster has {cluster_count}, and max.partitions is {limit}."
+        )
+
+
+def _check_keys(columns: Mapping[str, bool], typed: bool, key_column: str, configs: Mapping[str, str]) -> None:
+    """Checks that the columns which route records can be hashed, and that a compacted topic has keys."""
+    for setting, column, error in (
+        ("key_column", key_column, SchemaMismatch),
+        ("partition.by", configs.get("partition.by", ""), ConfigError),
+    ):
+        if not column:
+            continue
+        if not typed:
+            raise error(f"{setting} {column!r} requires a typed topic. Provide a schema, or omit {setting}.")
+        if column not in columns:
+            raise error(f"{setting} {column!r} is not a column of the topic. The columns are {', '.join(columns)}.")
+        if not columns[column]:
+            raise error(f"{setting} {column!r} cannot be hashed. Use a column of strings, bytes or integers.")
+    policy = configs.get("cleanup.policy", "")
+    if typed and not key_column and "compact" in policy:
+        raise ConfigError(
+            f"cleanup.policy={policy} requires record keys, but this typed topic has no key column. Create it with "
+            "key_column, or use cleanup.policy=delete."
+        )

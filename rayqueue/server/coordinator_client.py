@@ -1,0 +1,284 @@
+"""A process's connections to the coordinators: heartbeats, the metadata log, and requests to the active coordinator.
+
+A process keeps one connection to every coordinator and always has one `Heartbeat` request outstanding on each. The
+coordinator holds the request until it has new metadata, its role changes, or the heartbeat interval has passed. The
+process then sends the next one from its event loop. This one RPC has three purposes:
+
+* At the active coordinator, it maintains the process's session and fetches the metadata log.
+* A standby learns which processes are alive. If a node is lost together with the active coordinator, the successor
+  therefore does not have to wait for a full session timeout before it moves that node's leaders.
+* The process learns immediately when another coordinator becomes active, even if the previous one hangs.
+
+`metadata_publisher` is the other end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, RequestTimeout
+from rayqueue.net.connection import ClientConnection, Connector
+from rayqueue.protocol.api import Api, Request, Response
+from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
+from rayqueue.server.coordination.metadata import ClusterState, Record, decode_record
+from rayqueue.server.options import Address
+
+log = logging.getLogger(__name__)
+
+# The first retry is almost immediate, because the coordinator fences a replica actor soon after a disconnect.
+RECONNECT_BACKOFF_S = 0.005
+RECONNECT_BACKOFF_MAX_S = 0.25
+# The limit while another coordinator is active, or after an error that a retry is unlikely to fix.
+IDLE_BACKOFF_MAX_S = 1.0
+NOT_CONTROLLER_BACKOFF_S = 0.05
+
+# Receives the state, the new records, the index of the next record, and whether the state was rebuilt from scratch.
+MetadataListener = Callable[[ClusterState, list[Record], int, bool], None]
+Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
+
+
+class Condition:
+    """Lets coroutines wait, with a timeout, until a predicate on the loop's state is true."""
+
+    def __init__(self) -> None:
+        self._waiters: set[asyncio.Future[None]] = set()
+
+    def notify(self) -> None:
+        """Makes all waiting coroutines evaluate their predicates."""
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def wait_for(self, predicate: Callable[[], object], timeout_s: float) -> bool:
+        """Returns True as soon as the predicate is true, or False after the timeout."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while not predicate():
+            if loop.time() >= deadline:
+                return False
+            waiter = loop.create_future()
+            self._waiters.add(waiter)
+            try:
+                await asyncio.wait([waiter], timeout=deadline - loop.time())
+            finally:
+                self._waiters.discard(waiter)
+        return True
+
+
+class MetadataLoader:
+    """Replays the committed metadata log into a `ClusterState`.
+
+    Args:
+        topic_defaults: The cluster's defaults for topic settings.
+        listener: Called after each batch of records.
+        on_error: Called once if a record cannot be decoded or replayed. The loader accepts nothing afterwards.
+
+    Attributes:
+        state: The metadata as of `index`. A snapshot replaces the object.
+        index: The index of the next record.
+        failed: Whether `on_error` was called.
+    """
+
+    def __init__(
+        self, topic_defaults: Mapping[str, str], listener: MetadataListener, on_error: Callable[[RayQueueError], None]
+    ) -> None:
+        self.state = ClusterState(topic_defaults)
+        self.index = 0
+        self.failed = False
+        self._topic_defaults = topic_defaults
+        self._listener = listener
+        self._on_error = on_error
+        self._advanced = Condition()
+
+    async def wait_for(self, index: int, timeout_s: float) -> bool:
+        """Waits until the records below `index` are loaded. Returns False after the timeout."""
+        return await self._advanced.wait_for(lambda: self.index >= index, timeout_s)
+
+    def load(self, batch: HeartbeatResponse) -> None:
+        """Replays a batch that starts at `index`, or a snapshot, which starts at 0."""
+        if self.failed:
+            return
+        is_snapshot = batch.start_index == 0
+        assert is_snapshot or batch.start_index == self.index, "The coordinator skipped metadata records."
+        state = ClusterState(self._topic_defaults) if is_snapshot else self.state
+        try:
+            # Decoding comes first, so that an unknown record does not leave half of a command in the state.
+            records = [decode_record(data) for data in batch.records]
+            state.replay_all(records)
+        except RayQueueError as error:
+            self.failed = True
+            self._on_error(type(error)(f"Failed to load the metadata log after index {self.index}. {error}"))
+            return
+        self.state, self.index = state, batch.end_index
+        self._listener(state, records, self.index, is_snapshot)
+        self._advanced.notify()
+
+
+class CoordinatorClient:
+    """Maintains the connections to all coordinators, and sends requests to the active one.
+
+    Args:
+        connector: Opens the connections.
+        incarnation: The incarnation of this process.
+        config: The settings for heartbeats.
+        loader: Receives the metadata log.
+        spawn: Starts a background task. Cancelling the tasks closes the connections.
+
+    Attributes:
+        epoch: The highest coordinator epoch that this process has seen, or -1.
+        active_address: The address of the coordinator that was active most recently, or None.
+    """
+
+    def __init__(
+        self, connector: Connector, incarnation: str, config: BrokerConfig, loader: MetadataLoader, spawn: Spawn
+    ) -> None:
+        self.epoch = NOT_ACTIVE
+        self.active_address: Address | None = None
+        self._connector = connector
+        self._incarnation = incarnation
+        self._loader = loader
+        self._spawn = spawn
+        self._timeout_s = (config.broker_session_timeout_ms + config.broker_heartbeat_interval_ms) / 1000
+        self._initial_addresses: set[Address] = set()
+        self._tasks: dict[Address, asyncio.Task[None]] = {}
+        self._errors: dict[Address, RayQueueError] = {}
+        self._active: ClientConnection | None = None
+        self._changed = Condition()
+        self._has_session = False
+        self._applied_index = 0
+        self._loading = False
+
+    def start(self, addresses: Iterable[Address]) -> None:
+        """Connects to the coordinators that are known at the start. The client never forgets these addresses."""
+        self._initial_addresses = set(addresses)
+        self.set_addresses(())
+
+    def set_addresses(self, addresses: Iterable[Address]) -> None:
+        """Replaces the addresses that were learned from the metadata log."""
+        wanted = self._initial_addresses.union(addresses)
+        for address in self._tasks.keys() - wanted:
+            self._tasks.pop(address).cancel()
+            self._errors.pop(address, None)
+        for address in wanted - self._tasks.keys():
+            self._tasks[address] = self._spawn(self._maintain_connection(address))
+
+    def open_session(self) -> None:
+        """Starts fetching the metadata log, which makes the process count as alive. Call it after the registration."""
+        self._has_session = True
+        self._send_extra_heartbeat()
+
+    def report_applied(self, index: int) -> None:
+        """Reports that the process has acted on all metadata records below `index`."""
+        if index > self._applied_index:
+            self._applied_index = index
+            if not self._loading:  # Otherwise the next regular heartbeat follows immediately.
+                self._send_extra_heartbeat()
+
+    async def call(self, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
+        """Sends a request to the active coordinator, waiting for an election if necessary. Calls can overlap.
+
+        A request is sent again only if a standby rejected it.
+
+        Raises:
+            BrokerNotAvailable: No coordinator became active in time. Or the connection closed, in which case the
+                request may have taken effect.
+            RequestTimeout: The coordinator did not respond in time. The request may have taken effect.
+            RayQueueError: The coordinator responded with this error, or all coordinators rejected this process.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while True:
+            await self._changed.wait_for(lambda: self._active or self._permanent_error(), deadline - loop.time())
+            if self._active is None:
+                raise self._unavailable_error()
+            try:
+                return await self._active.call(api, request, max(0.0, deadline - loop.time()))
+            except NotController:
+                if loop.time() + NOT_CONTROLLER_BACKOFF_S >= deadline:
+                    raise
+            await asyncio.sleep(NOT_CONTROLLER_BACKOFF_S)
+
+    def _permanent_error(self) -> RayQueueError | None:
+        """Returns an error if every coordinator has rejected this process for a reason that a retry does not fix."""
+        errors = [error for error in self._errors.values() if not error.retriable]
+        return errors[0] if errors and len(errors) == len(self._tasks) else None
+
+    def _unavailable_error(self) -> RayQueueError:
+        if (error := self._permanent_error()) is not None:
+            return type(error)(str(error))
+        return BrokerNotAvailable(" ".join(["No coordinator is active.", *sorted(map(str, self._errors.values()))]))
+
+    # Heartbeats
+
+    async def _maintain_connection(self, address: Address) -> None:
+        failures = 0
+        while not self._loader.failed:
+            connection = None
+            try:
+                connection = await self._connector.connect(*address, self._timeout_s)
+                while not self._loader.failed:
+                    request = self._heartbeat_request()
+                    response = await connection.call(HEARTBEAT, request, self._timeout_s)
+                    failures = 0
+                    self._errors.pop(address, None)
+                    self._handle_response(address, connection, request, response)
+            except RayQueueError as error:
+                self._connection_failed(address, connection, error)
+            finally:
+                if connection is not None:
+                    connection.close()
+                    if connection is self._active:
+                        self._active = None
+            is_urgent = self._active is None and self._permanent_error() is None
+            limit_s = RECONNECT_BACKOFF_MAX_S if is_urgent else IDLE_BACKOFF_MAX_S
+            await asyncio.sleep(doubled(RECONNECT_BACKOFF_S, failures, limit_s))
+            failures += 1
+
+    def _connection_failed(self, address: Address, connection: ClientConnection | None, error: RayQueueError) -> None:
+        if connection is not None and connection is self._active:
+            # A closed connection is normal when the coordinator shuts down.
+            level = logging.WARNING if isinstance(error, RequestTimeout) else logging.INFO
+            log.log(level, "Lost the heartbeat connection to the active coordinator %s:%d: %s", *address, error)
+        elif not error.retriable and str(error) != str(self._errors.get(address)):
+            log.error("Failed to send a heartbeat to coordinator %s:%d: %s", *address, error)
+        self._errors[address] = error
+        self._changed.notify()
+
+    def _heartbeat_request(self) -> HeartbeatRequest:
+        fetch_index = self._loader.index if self._has_session else NO_FETCH
+        return HeartbeatRequest(self._incarnation, self.epoch, fetch_index, self._applied_index)
+
+    def _send_extra_heartbeat(self) -> None:
+        """Sends a one-way heartbeat, which also makes the coordinator answer the outstanding one."""
+        if self._active is not None:
+            self._active.send(HEARTBEAT, self._heartbeat_request())
+
+    def _handle_response(
+        self, address: Address, connection: ClientConnection, request: HeartbeatRequest, response: HeartbeatResponse
+    ) -> None:
+        if response.coordinator_epoch == NOT_ACTIVE or response.coordinator_epoch < self.epoch:
+            if connection is self._active:
+                self._active = None
+            return
+        if connection is not self._active:
+            if self._active is not None:
+                # The previous coordinator may hang. Closing its connection fails the calls that wait for it.
+                self._active.close()
+            log.info("Coordinator %s:%d is active in epoch %d", *address, response.coordinator_epoch)
+            self._active, self.active_address = connection, address
+            self._changed.notify()
+        self.epoch = response.coordinator_epoch
+        # Another coordinator may have delivered records since the request was sent.
+        if response.records and request.fetch_index == self._loader.index:
+            self._loading = True
+            try:
+                self._loader.load(response)
+            except RayQueueError as error:  # The caller must not mistake this for a network error.
+                raise RuntimeError("The metadata listener failed.") from error
+            finally:
+                self._loading = False

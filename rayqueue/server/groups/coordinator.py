@@ -1,0 +1,1027 @@
+"""The state machine for the groups of one shard, which is one partition of the offsets topic.
+
+`GroupCoordinatorShard.step` takes an event and returns effects. The driver goes through this cycle:
+
+    Elected -> Replay ... -> Loaded -> requests are served -> Unload
+
+Before `Loaded`, the driver appends a `ShardOwner` record and replays the log up to it. That record fences all previous
+owners. If an append fails or its outcome is unknown, the state may be ahead of the log. The driver must then send
+`Unload` and start over.
+
+A request handler returns records, and only the replay of records changes the state. All records of one step form one
+`Append`. Every response waits for the commit of an append that was issued after its request arrived. This holds for
+reads and errors too, because a coordinator that has lost the shard without noticing would answer them from outdated
+state. If there is nothing else to append, the shard appends a barrier record.
+
+A member of a consumer group (KIP-848) is removed when one of these timeouts expires:
+
+* Its `session_timeout_ms`, without a heartbeat.
+* `disconnect_grace_ms`, without a new stream after its stream has closed. This does not apply to static members.
+* `recovery_grace_ms`, without a stream after the shard was loaded. This does not apply to static members either.
+* Its `rebalance_timeout_ms`, without releasing its revoked partitions.
+
+Kafka clients have no streams, so only the first and the last timeout apply to them. `classic_group` describes the
+timeouts of classic groups.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from rayqueue.errors import (
+    GroupNotFound,
+    InvalidGroup,
+    NotGroupCoordinator,
+    ProtocolError,
+    RayQueueError,
+    RecordTooLarge,
+    StaleMemberEpoch,
+    UnknownMember,
+)
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.groups import (
+    JOIN_EPOCH,
+    LEAVE_EPOCH,
+    LEAVE_STATIC_EPOCH,
+    AssignedTopic,
+    DeleteGroupRequest,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+    GroupListing,
+    GroupPartition,
+    ListGroupsRequest,
+    ListGroupsResponse,
+    MemberDescription,
+    OffsetCommitRequest,
+    OffsetCommitResponse,
+    OffsetFetchRequest,
+)
+from rayqueue.protocol.kafka_groups import (
+    ClassicHeartbeatRequest,
+    JoinGroupRequest,
+    KafkaCommitRequest,
+    KafkaHeartbeatRequest,
+    KafkaHeartbeatResponse,
+    LeaveGroupRequest,
+    SyncGroupRequest,
+)
+from rayqueue.server.groups import consumer_protocol, offsets
+from rayqueue.server.groups.assignors import Topics
+from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
+from rayqueue.server.groups.group import ConsumerGroup, ShardState, fenced_instance_error
+from rayqueue.server.groups.records import (
+    BARRIER,
+    CurrentAssignmentKey,
+    EncodedRecord,
+    GroupKey,
+    KafkaSubscription,
+    MemberMetadata,
+    Record,
+    by_topic,
+    decode_record,
+    encode_record,
+    encoded_size,
+)
+from rayqueue.server.groups.timers import TimerKey, Timers
+
+NO_EPOCH = -1
+MAX_EXPIRED_RECORDS_PER_STEP = 1_000
+
+GroupMember = tuple[str, str]  # A group id and a member id.
+
+
+@dataclass(frozen=True)
+class GroupCoordinatorConfig:
+    """The timeouts and limits of a shard.
+
+    Attributes:
+        heartbeat_interval_ms: The interval that members are given, unless a third of their session is shorter.
+        disconnect_grace_ms: The time that a dynamic member has to reconnect. With -1, only session timeouts apply.
+        recovery_grace_ms: The time that members have to reach the coordinator after a failover or a pause.
+        pause_threshold_ms: A deadline that is noticed this late shows that the coordinator was paused.
+        assignment_interval_ms: The minimum time between two target assignments of a group, so that members that join
+            together are assigned together.
+        initial_rebalance_delay_ms: The time for which an empty classic group waits for another new member.
+        kafka_session_timeout_ms: The session timeout of Kafka clients that use KIP-848.
+        kafka_heartbeat_interval_ms: Their heartbeat interval, unless a third of their session is shorter.
+        kafka_reconciling_interval_ms: Their heartbeat interval while they wait for partitions, if that is shorter.
+        revocation_warning_ms: A member without a rebalance timeout causes a warning if a revocation takes this long.
+        offsets_retention_ms: The time for which unused offsets are kept.
+        retention_check_interval_ms: The interval between checks for expired offsets and empty groups.
+        unknown_topic_grace_ms: The time for which a newly loaded shard keeps the offsets of unknown topics, because
+            its metadata may be outdated.
+        max_group_size: The maximum number of members in a group.
+        max_metadata_bytes: The maximum size of the metadata of a committed offset.
+        max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
+            and that would unload the shard for all of its groups.
+    """
+
+    heartbeat_interval_ms: int = 5_000
+    disconnect_grace_ms: int = 3_000
+    recovery_grace_ms: int = 10_000
+    pause_threshold_ms: int = 1_000
+    assignment_interval_ms: int = 200
+    initial_rebalance_delay_ms: int = 100
+    kafka_session_timeout_ms: int = 45_000
+    kafka_heartbeat_interval_ms: int = 3_000
+    kafka_reconciling_interval_ms: int = 500
+    revocation_warning_ms: int = 60_000
+    offsets_retention_ms: int = 7 * 24 * 3600 * 1000
+    retention_check_interval_ms: int = 600_000
+    unknown_topic_grace_ms: int = 60_000
+    max_group_size: int = 2**31 - 1
+    max_metadata_bytes: int = 4096
+    max_write_bytes: int = 5 << 20
+
+
+# Events
+
+
+@dataclass(frozen=True, slots=True)
+class Elected:
+    """The driver starts loading the shard. The leader epoch of its partition becomes the coordinator epoch."""
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The next records of the log."""
+
+    records: Sequence[EncodedRecord]
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The log has been replayed up to and including this owner's fence."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unload:
+    """The shard must discard its state, because the leader has changed or the log has failed.
+
+    Attributes:
+        error: The response to new requests until the shard is loaded again. The default is `NotGroupCoordinator`.
+    """
+
+    error: RayQueueError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicsChanged:
+    """All topics of the cluster. The first of these events must precede `Loaded`. The mapping must not be modified."""
+
+    topics: Topics
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOpened:
+    """A member is about to send its first heartbeat on a connection.
+
+    Attributes:
+        stream: The id of the connection. Connections that were accepted later must have higher ids.
+    """
+
+    group_id: str
+    member_id: str
+    stream: int
+
+
+@dataclass(frozen=True, slots=True)
+class StreamClosed:
+    """A member's connection has closed."""
+
+    group_id: str
+    member_id: str
+    stream: int
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request from `protocol.groups` or `protocol.kafka_groups`. It receives exactly one `Respond`.
+
+    Attributes:
+        call: Any value by which the driver recognizes the response.
+        stream: The connection on which a heartbeat arrived.
+    """
+
+    call: Any
+    message: Any
+    stream: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """All in-sync replicas have the `Append` with this number and all earlier ones."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The time of `next_deadline_ms` has been reached."""
+
+
+Event = Elected | Replay | Loaded | Unload | TopicsChanged | StreamOpened | StreamClosed | Request | Committed | Tick
+
+# Effects
+
+
+@dataclass(frozen=True, slots=True)
+class Append:
+    """Appends records atomically, after those of all earlier appends. Numbers increase and are never reused."""
+
+    number: int
+    records: list[EncodedRecord] = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Respond:
+    """Answers a request with a message or a `RayQueueError`. The error for a heartbeat is inside its response.
+
+    After `NotGroupCoordinator`, the request may or may not have taken effect.
+    """
+
+    call: Any
+    response: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Push:
+    """Sends an unsolicited response to a member. If the stream has closed, the next stream repeats the assignment."""
+
+    stream: int
+    response: GroupHeartbeatResponse
+
+
+@dataclass(frozen=True, slots=True)
+class Warn:
+    """Logs a warning for the operator."""
+
+    message: str
+
+
+Effect = Append | Respond | Push | Warn
+
+
+class DeferredResponses:
+    """Holds each response until the next append has been committed.
+
+    Attributes:
+        issued: The number of the last append.
+        committed: The number of the last committed append.
+    """
+
+    def __init__(self) -> None:
+        self.issued = 0
+        self.committed = 0
+        self._queue: deque[tuple[int, Respond | Push]] = deque()
+
+    @property
+    def needs_barrier(self) -> bool:
+        """Whether responses are waiting although no append is in flight. They can then share one barrier."""
+        return bool(self._queue) and self.issued == self.committed
+
+    def add(self, response: Respond | Push) -> None:
+        """Defers a response."""
+        self._queue.append((self.issued + 1, response))
+
+    def complete(self, number: int) -> list[Respond | Push]:
+        """Records a commit, and returns the responses that may be sent now, in their original order."""
+        self.committed = max(self.committed, number)
+        ready = []
+        while self._queue and self._queue[0][0] <= self.committed:
+            ready.append(self._queue.popleft()[1])
+        return ready
+
+    def abort(self) -> list[Respond | Push]:
+        """Abandons the appends in flight, and returns the responses that must never be sent."""
+        aborted = [response for _, response in self._queue]
+        self._queue.clear()
+        self.committed = self.issued
+        return aborted
+
+
+class MemberStreams:
+    """Tracks the connections of the members, whether or not the shard is loaded.
+
+    A member opens a new stream when it abandons the previous one. A heartbeat on the old stream can still arrive after
+    one on the new stream, and must be ignored. For example, a late join would free partitions that the member reads.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[GroupMember, set[int]] = {}
+        self._newest: dict[GroupMember, int] = {}  # It is remembered for as long as any older stream is open.
+
+    def add(self, member: GroupMember, stream: int) -> None:
+        """Records a new stream."""
+        self._open.setdefault(member, set()).add(stream)
+        self._newest[member] = max(stream, self._newest.get(member, stream))
+
+    def remove(self, member: GroupMember, stream: int) -> bool:
+        """Records that a stream has closed, and returns whether it was the member's active one."""
+        was_active = self.active(member) == stream
+        self._open[member].remove(stream)
+        if not self._open[member]:
+            del self._open[member], self._newest[member]
+        return was_active
+
+    def active(self, member: GroupMember) -> int | None:
+        """Returns the member's newest stream, or None if that has closed."""
+        stream = self._newest.get(member)
+        return stream if stream is not None and stream in self._open[member] else None
+
+    def is_stale(self, member: GroupMember, stream: int) -> bool:
+        """Returns whether heartbeats on this stream must be ignored."""
+        return self.active(member) != stream
+
+
+@dataclass(slots=True)
+class Session:
+    """The state of a member that is not stored in the log.
+
+    Attributes:
+        member: The member's metadata as of its last heartbeat.
+        sent_epoch: The member epoch of the last assignment that was sent on the active stream.
+        revoking_since_ms: The time since which the member has had partitions to release, or None.
+    """
+
+    member: MemberMetadata
+    last_heartbeat_ms: int
+    sent_epoch: int = NO_EPOCH
+    revoking_since_ms: int | None = None
+
+
+class GroupCoordinatorShard:
+    """Coordinates the groups of one shard. The same object is reused when the shard is loaded again.
+
+    Attributes:
+        state: The replayed log, including the appends that are not committed yet.
+        epoch: The coordinator epoch, or `NO_EPOCH` while the shard is unloaded.
+        is_loaded: Whether the shard serves requests.
+    """
+
+    def __init__(self, broker_id: int, config: GroupCoordinatorConfig) -> None:
+        self.state = ShardState()
+        self.epoch = NO_EPOCH
+        self.is_loaded = False
+        self._broker_id = broker_id
+        self._config = config
+        self._unloaded_error: RayQueueError = _not_coordinator_error()
+        self._topics: Topics = {}
+        self._topic_names: dict[bytes, str] = {}
+        self._deferred = DeferredResponses()
+        self._streams = MemberStreams()
+        self._timers = Timers()
+        self._sessions: dict[GroupMember, Session] = {}
+        self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
+        self._next_assignment_ms: dict[str, int] = {}  # By group id.
+        # The remaining attributes describe the current step.
+        self._now_ms = self._wall_ms = 0
+        self._effects: list[Effect] = []
+        self._records: list[Record] = []
+        self._reassigned: dict[GroupMember, None] = {}
+        self._freed: dict[str, list[GroupPartition]] = {}  # By group id.
+
+    @property
+    def has_uncommitted_appends(self) -> bool:
+        """Whether `state` may be ahead of the log."""
+        return self._deferred.issued > self._deferred.committed
+
+    def next_deadline_ms(self) -> int | None:
+        """Returns the time at which the driver must send `Tick`, or None."""
+        return self._timers.next_deadline_ms()
+
+    def step(self, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
+        """Handles one event, and returns the effects that the driver must perform in order.
+
+        Args:
+            event: The event.
+            now_ms: The monotonic time, for timeouts.
+            wall_ms: The wall-clock time, for the retention of offsets.
+
+        Raises:
+            UnsupportedVersion: A replayed record has an unknown type or version. The shard must not be loaded.
+            CorruptRecord: A replayed record cannot be decoded. The shard must not be loaded.
+        """
+        self._now_ms, self._wall_ms, self._effects = now_ms, wall_ms, []
+        deadline_ms = self._timers.next_deadline_ms()
+        if deadline_ms is not None and now_ms - deadline_ms > self._config.pause_threshold_ms:
+            self._extend_sessions_after_pause()
+        match event:
+            case Request():
+                self._handle_request(event)
+            case Committed():
+                self._effects += self._deferred.complete(event.number)
+            case StreamOpened():
+                self._stream_opened((event.group_id, event.member_id), event.stream)
+            case StreamClosed():
+                self._stream_closed((event.group_id, event.member_id), event.stream)
+            case TopicsChanged():
+                self._update_topics(event.topics)
+            case Elected():
+                self._unload()
+                self.epoch = event.epoch
+            case Replay():
+                for key, value in event.records:
+                    self.state.replay(decode_record(key, value))
+            case Loaded():
+                self._start_serving()
+            case Unload():
+                self._unload()
+                self._unloaded_error = event.error or _not_coordinator_error()
+            case Tick():
+                pass
+        if self.is_loaded:
+            self._run_timers()
+            self._push_assignments()
+            self._flush()
+        return self._effects
+
+    # Loading and unloading
+
+    def _start_serving(self) -> None:
+        self.is_loaded = True
+        config = self._config
+        topic_ids: set[bytes] = set()
+        for group in self.state.groups.values():
+            for member_id in group.members:
+                member = group.group_id, member_id
+                self._renew_session(group, member_id)
+                if self._streams.active(member) is None:
+                    # The member may have failed together with the previous coordinator, so no stream will close.
+                    self._shorten_session(member, max(config.disconnect_grace_ms, config.recovery_grace_ms))
+                self._reassigned[member] = None
+            self._refresh_target(group)
+            if group.classic.members:
+                with self._classic_group(group.group_id) as classic:
+                    classic.resume()
+            topic_ids.update(partition.topic_id for partition in group.offsets)
+        for topic_id in sorted(topic_ids - self._topic_names.keys()):
+            self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
+        self._timers.set(("retention",), self._now_ms + config.retention_check_interval_ms)
+
+    def _unload(self) -> None:
+        self.state = ShardState()
+        self.epoch = NO_EPOCH
+        self.is_loaded = False
+        self._timers = Timers()
+        self._sessions.clear()
+        self._next_assignment_ms.clear()
+        for aborted in self._deferred.abort():
+            if isinstance(aborted, Respond):
+                self._effects.append(self._reject(aborted.call, aborted.response, _not_coordinator_error()))
+        for classic in self._classic_groups.values():
+            self._effects += [Respond(call, _not_coordinator_error()) for call in classic.waiting_calls]
+        self._classic_groups.clear()
+
+    def _update_topics(self, topics: Topics) -> None:
+        previous, previous_ids = self._topics, self._topic_names.keys()
+        self._topics = topics
+        self._topic_names = {topic.topic_id: name for name, topic in topics.items()}
+        if not self.is_loaded:
+            return
+        for topic_id in sorted(previous_ids - self._topic_names.keys()):
+            self._timers.set(("deleted topic", topic_id), self._now_ms)
+        changed = {name for name in previous.keys() | topics.keys() if previous.get(name) != topics.get(name)}
+        for group in self.state.groups.values():
+            if not changed.isdisjoint(group.subscribed_topics()):
+                self._refresh_target(group)
+
+    # Writing
+
+    def _write(self, records: list[Record]) -> None:
+        """Replays records immediately, and adds them to the append of this step."""
+        for record in records:
+            key, value = record
+            if isinstance(key, CurrentAssignmentKey):
+                group = self.state.groups[key.group_id]
+                old = group.current.get(key.member_id)
+                self.state.replay(record)
+                self._reassigned[key.group_id, key.member_id] = None
+                if old is not None:
+                    freed = [partition for partition in (*old.assigned, *old.revoking) if partition not in group.owners]
+                    self._freed.setdefault(key.group_id, []).extend(freed)
+            else:
+                self.state.replay(record)
+                if isinstance(key, GroupKey) and value is None:
+                    self._next_assignment_ms.pop(key.group_id, None)
+        self._records += records
+
+    def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
+        """Writes records whose size the client controls, or raises `error_type` if they are too large."""
+        self._check_size(records, error_type)
+        self._write(records)
+
+    def _check_size(self, records: list[Record], error_type: type[RayQueueError]) -> None:
+        size = encoded_size(map(encode_record, records))
+        if size > self._config.max_write_bytes:
+            raise error_type(
+                f"The request would write {size} bytes to the offsets topic, but the limit is "
+                f"{self._config.max_write_bytes}. Use fewer topics or partitions in one request."
+            )
+
+    def _flush(self) -> None:
+        if self._records or self._deferred.needs_barrier:
+            self._deferred.issued += 1
+            records = [encode_record(record) for record in self._records or [BARRIER]]
+            self._effects.append(Append(self._deferred.issued, records))
+            self._records = []
+
+    # Requests
+
+    def _handle_request(self, request: Request) -> None:
+        call, message = request.call, request.message
+        is_heartbeat = isinstance(message, GroupHeartbeatRequest)
+        # These two rejections do not depend on the state, so they do not wait for a commit.
+        if not self.is_loaded:
+            self._effects.append(self._reject(call, message, self._unloaded_error))
+            return
+        if is_heartbeat and self._streams.is_stale((message.group_id, message.member_id), request.stream):
+            stale = StaleMemberEpoch(f"Member {message.member_id!r} has replaced this connection.")
+            self._effects.append(self._reject(call, message, stale))
+            return
+        try:
+            match message:
+                case JoinGroupRequest():
+                    with self._classic_group(message.group_id) as classic:
+                        classic.join(call, message)
+                case SyncGroupRequest():
+                    with self._classic_group(message.group_id) as classic:
+                        classic.sync(call, message)
+                case _:
+                    self._respond(call, self._dispatch(message))
+        except RayQueueError as error:
+            self._deferred.add(self._reject(call, message, error))
+
+    def _respond(self, call: Any, response: Any) -> None:
+        self._deferred.add(Respond(call, response))
+
+    def _reject(self, call: Any, message: Any, error: RayQueueError) -> Respond:
+        """Returns the error response that replaces a response, or that answers a request."""
+        if isinstance(message, GroupHeartbeatRequest | GroupHeartbeatResponse):
+            return Respond(call, heartbeat_error(message.group_id, message.member_id, self.epoch, error))
+        return Respond(call, error)
+
+    def _dispatch(self, request: Any) -> Any:
+        """Handles a request that does not wait for other members, and returns its response."""
+        match request:
+            case GroupHeartbeatRequest():
+                return self._heartbeat(request)
+            case KafkaHeartbeatRequest():
+                return self._kafka_heartbeat(request)
+            case ClassicHeartbeatRequest():
+                with self._classic_group(request.group_id) as classic:
+                    classic.heartbeat(request)
+                return Empty()
+            case LeaveGroupRequest():
+                with self._classic_group(request.group_id) as classic:
+                    return classic.leave(request)
+            case OffsetCommitRequest():
+                group = self.state.group_or_empty(request.group_id)
+                return self._commit(group, request, offsets.check_committer(group, request, self._topic_names))
+            case KafkaCommitRequest():
+                return self._kafka_commit(request)
+            case OffsetFetchRequest():
+                return offsets.fetch_offsets(self.state.group_or_empty(request.group_id), request)
+            case DescribeGroupRequest():
+                return self._describe_group(self._existing_group(request.group_id))
+            case ListGroupsRequest():
+                return ListGroupsResponse([_listing(group) for _, group in sorted(self.state.groups.items())])
+            case DeleteGroupRequest():
+                group = self._existing_group(request.group_id)
+                if request.partitions is None:
+                    records = offsets.delete_group(group)
+                else:
+                    records = offsets.delete_offsets(group, request.partitions, self._topic_names)
+                self._write_if_small(records, RecordTooLarge)
+                return Empty()
+            case _:
+                raise ProtocolError(f"A group coordinator does not accept a {type(request).__name__}.")
+
+    @contextmanager
+    def _classic_group(self, group_id: str) -> Iterator[ClassicGroup]:
+        """Provides the state machine of a classic group, and keeps it for as long as the group has members."""
+        if group_id not in self._classic_groups:
+            context = ShardContext(
+                state=self.state,
+                timers=self._timers,
+                write=self._write,
+                check_size=self._check_size,
+                respond=self._respond,
+                now_ms=lambda: self._now_ms,
+                wall_ms=lambda: self._wall_ms,
+                initial_delay_ms=self._config.initial_rebalance_delay_ms,
+                max_group_size=self._config.max_group_size,
+            )
+            self._classic_groups[group_id] = ClassicGroup(group_id, context)
+        try:
+            yield self._classic_groups[group_id]
+        finally:
+            if not self._classic_groups[group_id].stored.members:
+                del self._classic_groups[group_id]
+
+    # Commits
+
+    def _commit(
+        self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
+    ) -> OffsetCommitResponse:
+        max_bytes = self._config.max_metadata_bytes
+        records, response = offsets.commit_offsets(
+            group, request, check_ownership, self._topics, self._topic_names, max_bytes, self._wall_ms
+        )
+        self._write_if_small(records, RecordTooLarge)
+        return response
+
+    def _kafka_commit(self, request: KafkaCommitRequest) -> OffsetCommitResponse:
+        group = self.state.group_or_empty(request.group_id)
+        if request.epoch < 0 and not group.size:
+            commit = OffsetCommitRequest(request.group_id, "", 0, request.offsets)
+            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+        commit = OffsetCommitRequest(request.group_id, request.member_id, request.epoch, request.offsets)
+        if request.member_id in group.members:
+            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+        with self._classic_group(request.group_id) as classic:
+            classic.accept_commit(request)
+        return self._commit(group, commit, None)  # The assignments are opaque, so only the generation is checked.
+
+    # Descriptions
+
+    def describe_groups(self, now_ms: int) -> list[DescribeGroupResponse]:
+        """Describes all groups for monitoring. Unlike a response, the result may include uncommitted changes."""
+        self._now_ms = now_ms
+        return [self._describe_group(group) for group in self.state.groups.values()]
+
+    def _existing_group(self, group_id: str) -> ConsumerGroup:
+        if group_id not in self.state.groups:
+            raise GroupNotFound(f"Group {group_id!r} does not exist. Run `rayqueue group list` to see all groups.")
+        return self.state.groups[group_id]
+
+    def _describe_group(self, group: ConsumerGroup) -> DescribeGroupResponse:
+        listing, classic = _listing(group), group.classic
+        members = [self._describe_member(group, member_id) for member_id in sorted(group.members)]
+        members += [self._describe_classic_member(group, member_id) for member_id in sorted(classic.members)]
+        return DescribeGroupResponse(
+            group_id=group.group_id,
+            state=listing.state,
+            group_epoch=listing.group_epoch,
+            assignor=classic.metadata.protocol if classic.metadata else group.metadata.assignor,
+            coordinator=self._broker_id,
+            coordinator_epoch=self.epoch,
+            members=members,
+            offsets=offsets.committed_offsets(group, sorted(group.offsets)),
+            group_type=listing.group_type,
+            protocol_type=listing.protocol_type,
+            assignment_epoch=group.metadata.assignment_epoch,
+        )
+
+    def _describe_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
+        member, current = group.members[member_id], group.current[member_id]
+        session = self._sessions[group.group_id, member_id]
+        return MemberDescription(
+            member_id=member_id,
+            instance_id=member.instance_id,
+            host=member.host,
+            client_id=member.client_id,
+            member_epoch=current.member_epoch,
+            topics=member.topics,
+            assigned=self._with_names(current.assigned),
+            revoking=self._with_names(current.revoking),
+            target=self._with_names(group.target[member_id]),
+            since_heartbeat_ms=self._now_ms - session.last_heartbeat_ms,
+            revoking_ms=0 if session.revoking_since_ms is None else self._now_ms - session.revoking_since_ms,
+            session_timeout_ms=member.session_timeout_ms,
+            regex=member.kafka.regex if member.kafka else "",
+            ray_process=member.ray_process,
+        )
+
+    def _describe_classic_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
+        """Describes a classic member. Its assignment is known only while the group is stable."""
+        classic, metadata = group.classic, group.classic.metadata
+        assert metadata is not None
+        member, is_stable = classic.members[member_id], metadata.state == STABLE
+        assignment = classic.assignments[member_id].data if is_stable else b""
+        is_consumer = metadata.protocol_type == consumer_protocol.PROTOCOL_TYPE
+        # The limit keeps a hostile assignment cheap to describe. It leaves room for topics that have been deleted.
+        max_topics = len(self._topics) + MAX_SHORT_LIST
+        partitions = (is_consumer and consumer_protocol.decode_assignment(assignment, max_topics)) or {}
+        assigned = [
+            AssignedTopic(self._topics[name].topic_id, name, sorted(numbers))
+            for name, numbers in sorted(partitions.items())
+            if name in self._topics
+        ]
+        return MemberDescription(
+            member_id=member_id,
+            instance_id=member.instance_id,
+            host=member.host,
+            client_id=member.client_id,
+            member_epoch=metadata.generation,
+            topics=member.topics or [],
+            assigned=assigned,
+            revoking=[],
+            target=assigned,
+            since_heartbeat_ms=self._now_ms - self._classic_groups[group.group_id].last_contact_ms[member_id],
+            revoking_ms=0,
+            session_timeout_ms=member.session_timeout_ms,
+            classic_metadata=member.metadata_for(metadata.protocol) if is_stable else b"",
+            classic_assignment=assignment,
+        )
+
+    def _with_names(self, partitions: Iterable[GroupPartition]) -> list[AssignedTopic]:
+        """Groups partitions by topic, and omits those of deleted topics."""
+        return [
+            AssignedTopic(topic_id, self._topic_names[topic_id], numbers)
+            for topic_id, numbers in by_topic(partitions).items()
+            if topic_id in self._topic_names
+        ]
+
+    # Heartbeats
+
+    def _heartbeat(self, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
+        group_id, member_id = request.group_id, request.member_id
+        if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
+            self._leave(request)
+            interval_ms = self._config.heartbeat_interval_ms
+            return GroupHeartbeatResponse(group_id, member_id, self.epoch, request.member_epoch, interval_ms)
+        return self._heartbeat_response(self._update_member(request, None), member_id)
+
+    def _kafka_heartbeat(self, request: KafkaHeartbeatRequest) -> KafkaHeartbeatResponse:
+        config, member_id = self._config, request.member_id
+        interval_ms = min(config.kafka_heartbeat_interval_ms, max(config.kafka_session_timeout_ms // 3, 1))
+        if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
+            self._leave(request)
+            return KafkaHeartbeatResponse(request.member_epoch, interval_ms)
+        group = self.state.group_or_empty(request.group_id)
+        heartbeat, kafka = group.complete_heartbeat(request, config.kafka_session_timeout_ms)
+        group = self._update_member(heartbeat, kafka)
+        is_join = request.member_epoch == JOIN_EPOCH
+        known_epoch = group.current[member_id].member_epoch if is_join else request.member_epoch
+        self._write(group.reconcile_kafka_member(member_id, known_epoch))
+        self._rebalance(group)
+        current = group.current[member_id]
+        if group.needs_assignment or not (current.revoking or group.is_reconciled(member_id)):
+            interval_ms = min(interval_ms, config.kafka_reconciling_interval_ms)
+        response = KafkaHeartbeatResponse(current.member_epoch, interval_ms, None, kafka.regex, kafka.matches)
+        # After an error, a client sends all fields and expects the assignment.
+        is_full = request.rebalance_timeout_ms is not None and request.owned is not None
+        if is_full or request.member_epoch != current.member_epoch:
+            # Deleted topics are included. The member would not confirm their revocation if it saw no change.
+            response.assignment = sorted(current.assigned)
+        return response
+
+    def _update_member(self, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None) -> ConsumerGroup:
+        """Applies the heartbeat of a member that joins or stays, and returns its group."""
+        group = self.state.group_or_empty(request.group_id)
+        if request.member_epoch == JOIN_EPOCH:
+            return self._join(group, request, kafka)
+        records = group.heartbeat(request, kafka) + offsets.record_subscriptions(group, request, self._wall_ms)
+        self._write_if_small(records, InvalidGroup)
+        self._renew_session(group, request.member_id)
+        if records:
+            self._rebalance(group)
+        return group
+
+    def _join(
+        self, group: ConsumerGroup, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None
+    ) -> ConsumerGroup:
+        predecessor_id = group.static_members.get(request.instance_id, request.member_id)
+        records = group.join(request, self._config.max_group_size, kafka)
+        self._write_if_small(records + offsets.record_subscriptions(group, request, self._wall_ms), InvalidGroup)
+        group = self.state.groups[group.group_id]  # The records may have created it.
+        self._renew_session(group, request.member_id).sent_epoch = NO_EPOCH
+        if predecessor_id != request.member_id:
+            self._fence((group.group_id, predecessor_id), fenced_instance_error(group.group_id, request.instance_id))
+        self._rebalance(group)
+        return group
+
+    def _leave(self, request: GroupHeartbeatRequest | KafkaHeartbeatRequest) -> None:
+        group, member_id = self.state.group_or_empty(request.group_id), request.member_id
+        if member_id in group.members:
+            if request.member_epoch == LEAVE_STATIC_EPOCH and group.members[member_id].instance_id:
+                self._write(group.leave_temporarily(member_id))
+                self._renew_session(group, member_id)
+                self._reconcile(group, [member_id])  # A Kafka member may be behind its target.
+            else:
+                self._write(group.remove_member(member_id, self._wall_ms))
+                self._end_session((group.group_id, member_id))
+            self._rebalance(group)
+
+    def _heartbeat_response(self, group: ConsumerGroup, member_id: str) -> GroupHeartbeatResponse:
+        """Returns the member's epoch, with its assignment unless that was already sent on the active stream."""
+        current, session = group.current[member_id], self._sessions[group.group_id, member_id]
+        interval_ms = min(self._config.heartbeat_interval_ms, max(session.member.session_timeout_ms // 3, 1))
+        response = GroupHeartbeatResponse(group.group_id, member_id, self.epoch, current.member_epoch, interval_ms)
+        if session.sent_epoch != current.member_epoch:
+            session.sent_epoch = current.member_epoch
+            response.assignment = self._with_names(current.assigned)
+        return response
+
+    # Assignments
+
+    def _refresh_target(self, group: ConsumerGroup) -> None:
+        """Adapts a group to partitions that may have been created or deleted."""
+        if group.has_outdated_target(self._topics):
+            self._write([group.request_assignment()])
+        self._rebalance(group)
+
+    def _rebalance(self, group: ConsumerGroup) -> None:
+        """Computes the target assignment if one is due, and assigns freed partitions to their target owners."""
+        group_id = group.group_id
+        if group.needs_assignment and group.members:
+            due_ms = self._next_assignment_ms.get(group_id, self._now_ms)
+            if due_ms > self._now_ms:
+                self._timers.set(("assignment", group_id), due_ms)
+            else:
+                self._next_assignment_ms[group_id] = self._now_ms + self._config.assignment_interval_ms
+                self._write(group.compute_target_assignment(self._topics))
+                self._write(group.reconcile(sorted(group.members), group.metadata.epoch))
+        while freed := self._freed.pop(group_id, None):
+            waiting = {group.target_owners[partition] for partition in freed if partition in group.target_owners}
+            self._reconcile(group, sorted(waiting))
+
+    def _reconcile(self, group: ConsumerGroup, member_ids: list[str]) -> None:
+        if records := group.reconcile(member_ids, group.metadata.epoch + 1):
+            self._write([group.bump_epoch(), *records])
+
+    def _push_assignments(self) -> None:
+        """Sends the assignments that this step has changed, and updates the rebalance timeouts."""
+        reassigned, self._reassigned = self._reassigned, {}
+        for member in reassigned:
+            session = self._sessions.get(member)
+            if session is None:
+                continue  # The member was removed.
+            group_id, member_id = member
+            group = self.state.groups[group_id]
+            current = group.current[member_id]
+            if not current.revoking:
+                session.revoking_since_ms = None
+                self._timers.cancel(("rebalance", member))
+            elif session.revoking_since_ms is None:
+                session.revoking_since_ms = self._now_ms
+                timeout_ms = session.member.rebalance_timeout_ms or self._config.revocation_warning_ms
+                self._timers.set(("rebalance", member), self._now_ms + timeout_ms)
+            stream = self._streams.active(member)
+            if stream is not None and session.sent_epoch != current.member_epoch:
+                self._deferred.add(Push(stream, self._heartbeat_response(group, member_id)))
+
+    # Sessions
+
+    def _renew_session(self, group: ConsumerGroup, member_id: str) -> Session:
+        member, metadata = (group.group_id, member_id), group.members[member_id]
+        session = self._sessions.setdefault(member, Session(metadata, self._now_ms))
+        session.member, session.last_heartbeat_ms = metadata, self._now_ms
+        self._timers.set(("session", member), self._now_ms + metadata.session_timeout_ms)
+        return session
+
+    def _shorten_session(self, member: GroupMember, remaining_ms: int) -> None:
+        """Limits the session of a disconnected member. A static member may use its whole session to restart."""
+        metadata = self._sessions[member].member
+        if self._config.disconnect_grace_ms >= 0 and not metadata.instance_id and metadata.kafka is None:
+            key = "session", member
+            self._timers.set(key, min(self._timers.deadlines[key], self._now_ms + remaining_ms))
+
+    def _extend_sessions_after_pause(self) -> None:
+        """Gives the coordinator time to read the heartbeats that arrived while it was paused."""
+        for member, session in self._sessions.items():
+            key, grace_ms = ("session", member), min(session.member.session_timeout_ms, self._config.recovery_grace_ms)
+            self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + grace_ms))
+        for classic in self._classic_groups.values():
+            classic.extend_sessions(self._config.recovery_grace_ms)
+
+    def _end_session(self, member: GroupMember) -> None:
+        del self._sessions[member]
+        self._timers.cancel(("session", member))
+        self._timers.cancel(("rebalance", member))
+
+    def _stream_opened(self, member: GroupMember, stream: int) -> None:
+        self._streams.add(member, stream)
+        if member in self._sessions:
+            self._sessions[member].sent_epoch = NO_EPOCH
+
+    def _stream_closed(self, member: GroupMember, stream: int) -> None:
+        if self._streams.remove(member, stream) and member in self._sessions:
+            self._shorten_session(member, self._config.disconnect_grace_ms)
+
+    def _fence(self, member: GroupMember, error: RayQueueError) -> None:
+        """Ends the session of a member that was removed against its will, and notifies it if it is connected."""
+        self._end_session(member)
+        if (stream := self._streams.active(member)) is not None:
+            self._deferred.add(Push(stream, heartbeat_error(*member, self.epoch, error)))
+
+    def _evict(self, member: GroupMember, reason: str) -> None:
+        group_id, member_id = member
+        group = self.state.groups[group_id]
+        self._write(group.remove_member(member_id, self._wall_ms))
+        self._fence(
+            member, UnknownMember(f"Member {member_id!r} was removed from group {group_id!r}, because {reason}.")
+        )
+        self._rebalance(group)
+
+    # Timers
+
+    def _run_timers(self) -> None:
+        for key in self._timers.pop_expired(self._now_ms):
+            match key:
+                case ("session", member):
+                    self._evict(member, "its session expired")
+                case ("rebalance", member):
+                    self._rebalance_timed_out(member)
+                case ("assignment", group_id):
+                    self._rebalance(self.state.group_or_empty(group_id))
+                case ("classic", group_id, kind, member_id):
+                    with self._classic_group(group_id) as classic:
+                        classic.expire(kind, member_id)
+                case ("deleted topic", topic_id):
+                    self._delete_topic_offsets(topic_id)
+                case _:
+                    assert key == ("retention",)
+                    self._expire_offsets()
+
+    def _rebalance_timed_out(self, member: GroupMember) -> None:
+        group_id, member_id = member
+        partitions = len(self.state.groups[group_id].current[member_id].revoking)
+        if self._sessions[member].member.rebalance_timeout_ms:
+            self._evict(member, f"it did not release {partitions} revoked partitions in time")
+        else:
+            message = (
+                f"Member {member_id!r} of group {group_id!r} has not released {partitions} revoked partitions, so "
+                "their new owners are waiting. Check that it calls poll()."
+            )
+            self._effects.append(Warn(message))
+
+    def _delete_topic_offsets(self, topic_id: bytes) -> None:
+        def tombstones(group: ConsumerGroup) -> list[Record]:
+            return offsets.offset_tombstones(group, [key for key in group.offsets if key.topic_id == topic_id])
+
+        if topic_id not in self._topic_names:
+            self._clean_up(("deleted topic", topic_id), tombstones)
+
+    def _expire_offsets(self) -> None:
+        cutoff_ms = self._wall_ms - self._config.offsets_retention_ms
+
+        def tombstones(group: ConsumerGroup) -> list[Record]:
+            expired = offsets.expired_offsets(group, self._topics, cutoff_ms)
+            if not group.size and len(expired) == len(group.offsets):
+                return offsets.delete_group(group)
+            unused = offsets.expired_subscriptions(group, cutoff_ms)
+            return offsets.offset_tombstones(group, expired) + offsets.subscription_tombstones(group, unused)
+
+        self._timers.set(("retention",), self._now_ms + self._config.retention_check_interval_ms)
+        self._clean_up(("retention",), tombstones)
+
+    def _clean_up(self, timer: TimerKey, tombstones: Callable[[ConsumerGroup], list[Record]]) -> None:
+        """Writes a bounded number of tombstones. If more remain, the timer continues the work in a later step."""
+        budget = MAX_EXPIRED_RECORDS_PER_STEP
+        for group in list(self.state.groups.values()):
+            records = tombstones(group)
+            self._write(records[:budget])
+            budget -= len(records)
+            if budget < 0:
+                self._timers.set(timer, self._now_ms + 1)
+                return
+
+    # Invariants
+
+    def validate(self) -> None:
+        """Asserts the invariants that hold between steps."""
+        assert not self._records and not self._reassigned and not self._freed
+        assert not self._deferred.needs_barrier
+        if not self.is_loaded:
+            assert self.next_deadline_ms() is None and not self._sessions and not self._classic_groups
+            return
+        groups = self.state.groups
+        self.state.validate()
+        for group in groups.values():
+            group.validate_target(self._topics)
+        assert self._classic_groups.keys() == {key for key in groups if groups[key].classic.members}
+        for classic in self._classic_groups.values():
+            classic.validate()
+        assert self._next_assignment_ms.keys() <= groups.keys()
+        assert self._sessions.keys() == {(key, member_id) for key in groups for member_id in groups[key].members}
+        assert all(("session", member) in self._timers.deadlines for member in self._sessions)
+        deadline_ms = self.next_deadline_ms()
+        assert deadline_ms is not None and deadline_ms <= min(self._timers.deadlines.values())
+
+
+def _listing(group: ConsumerGroup) -> GroupListing:
+    classic = group.classic.metadata
+    if classic is not None:
+        epoch, protocol_type = classic.generation, classic.protocol_type
+    else:
+        epoch, protocol_type = group.metadata.epoch, consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
+    return GroupListing(group.group_id, group.state, group.size, epoch, group.group_type, protocol_type)
+
+
+def heartbeat_error(group_id: str, member_id: str, epoch: int, error: RayQueueError) -> GroupHeartbeatResponse:
+    """Returns the heartbeat response that carries an error. `epoch` is the coordinator epoch."""
+    return GroupHeartbeatResponse(group_id, member_id, epoch, 0, 0, error=error.code, message=str(error))
+
+
+def _not_coordinator_error() -> NotGroupCoordinator:
+    return NotGroupCoordinator("This process is not the coordinator of the group, or is still loading it. Retry later.")

@@ -1,0 +1,600 @@
+"""Kafka's APIs for topics, settings, leader elections and reassignments.
+
+Each change becomes the native request that `AdminClient` would send, and the controller validates it. The response
+waits until this process has loaded the change, so that the client's next request to the same node sees it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.settings import Setting, to_text
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ConfigError,
+    InvalidPartitions,
+    InvalidReplicaAssignment,
+    InvalidReplicationFactor,
+    NotEnoughReplicas,
+    ProtocolError,
+    RayQueueError,
+    RequestTimeout,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+)
+from rayqueue.net.addresses import format_address
+from rayqueue.net.server import MAX_MESSAGE_BYTES
+from rayqueue.protocol import controller as rpc
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode, broker_of, error_code, node_id, slot_of
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
+from rayqueue.server.coordination.topics import topic_size
+from rayqueue.server.kafka.metadata_apis import describe_topic, replica_nodes
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+
+Change = TypeVar("Change", bound=rpc.ChangeResponse | rpc.MetadataResponse)
+Key = TypeVar("Key", bound=Hashable)
+
+# The limits for the time that a request may take. A client's own timeout applies between them.
+MIN_TIMEOUT_S = 5.0
+MAX_TIMEOUT_S = 30.0
+# These limits bound the time for which one response occupies the event loop.
+MAX_DESCRIBED_RESOURCES = 5_000
+MAX_DESCRIBED_PARTITIONS = 2_000
+
+PREFERRED_ELECTION, UNCLEAN_ELECTION = 0, 1
+_ELECTION_FAILURES = {
+    PREFERRED_ELECTION: ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE,
+    UNCLEAN_ELECTION: ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE,
+}
+_LIST_SETTINGS = frozenset({"cleanup.policy"})
+
+
+class Resource(enum.IntEnum):
+    """The types of resource that have settings."""
+
+    TOPIC = 2
+    BROKER = 4
+
+
+class Source(enum.IntEnum):
+    """The origin of a setting's value."""
+
+    TOPIC = 1
+    STATIC_BROKER = 4
+    DEFAULT = 5
+
+
+class ValueType(enum.IntEnum):
+    """The type of a setting's value."""
+
+    BOOLEAN = 1
+    STRING = 2
+    LONG = 5
+    DOUBLE = 6
+    LIST = 7
+    PASSWORD = 9
+
+
+class Operation(enum.IntEnum):
+    """A change of a setting (KIP-339)."""
+
+    SET = 0
+    DELETE = 1
+    APPEND = 2
+    SUBTRACT = 3
+
+
+class ControllerCalls:
+    """The native requests for one Kafka request. They share its deadline."""
+
+    def __init__(self, server: KafkaServer, request: KafkaRequest) -> None:
+        self._actor = server.actor
+        timeout_s = min(max(request.body.get("timeout", MAX_TIMEOUT_S * 1000) / 1000, MIN_TIMEOUT_S), MAX_TIMEOUT_S)
+        self._deadline = self._actor.loop.time() + timeout_s
+
+    @property
+    def _remaining_s(self) -> float:
+        return max(0.0, self._deadline - self._actor.loop.time())
+
+    @property
+    def wait_ms(self) -> int:
+        """The time for which the controller may wait for the replica actors to apply a change."""
+        return int(self._remaining_s * 1000 / 3)
+
+    async def call(self, api: Api[Request, Change], request: Request) -> Change:
+        """Sends a request to the active coordinator, and waits until the local metadata is as new as the response.
+
+        The request uses this process's member connection, which is exempt from the limits for clients and also carries
+        the heartbeats. This method therefore applies those limits first.
+
+        Raises:
+            ProtocolError: A native client could not send the request.
+            RequestTimeout: The outcome is unknown.
+        """
+        assert not api.members_only, "A Kafka client has the client principal."
+        message = encode(request)
+        if len(message) > MAX_MESSAGE_BYTES:
+            raise ProtocolError(f"The request has more than {MAX_MESSAGE_BYTES} bytes. Split it.")
+        try:
+            decode(message, api.request)
+        except ProtocolError as error:
+            raise ProtocolError(f"A name or a list in the request is too long ({error.__cause__}).") from None
+        if not self._remaining_s:
+            raise RequestTimeout("The request timed out before this change was attempted.")
+        try:
+            response = await self._actor.coordinator.call(api, request, self._remaining_s)
+        except BrokerNotAvailable as error:
+            raise RequestTimeout(str(error)) from error
+        await self._actor.metadata.wait_for(response.index, self._remaining_s)
+        return response
+
+    async def current_state(self) -> ClusterState:
+        """Returns metadata that includes every change that was complete before this call, on whichever node."""
+        response = await self.call(rpc.METADATA, rpc.MetadataRequest([]))
+        if self._actor.metadata.index < response.index:
+            raise RequestTimeout("This node has not received the current metadata in time.")
+        return self._actor.metadata.state
+
+    async def change_topics(self, api: Api[Request, rpc.TopicsResponse], request: Request) -> dict[str, Message]:
+        """Sends a request, and returns the error fields for each topic name."""
+        results = (await self.call(api, request)).results
+        # With a timeout, the change is committed but a replica has not applied it yet. Kafka reports that as success.
+        return {result.name: {} if result.error in (0, RequestTimeout.code) else _failure(result) for result in results}
+
+
+class AdminApis:
+    """Handles the admin requests of Kafka clients on a broker or a replica actor."""
+
+    def __init__(self, server: KafkaServer) -> None:
+        self._server = server
+        self._loader = server.actor.metadata
+        self._config = server.actor.options.config
+        server.register(apis.CREATE_TOPICS, self._create_topics)
+        server.register(apis.DELETE_TOPICS, self._delete_topics)
+        server.register(apis.CREATE_PARTITIONS, self._create_partitions)
+        server.register(apis.DESCRIBE_TOPIC_PARTITIONS, self._describe_topic_partitions)
+        server.register(apis.LIST_CONFIG_RESOURCES, self._list_config_resources)
+        server.register(apis.DESCRIBE_CONFIGS, self._describe_configs)
+        server.register(apis.ALTER_CONFIGS, lambda request: self._alter_configs(request, _replaced_settings))
+        server.register(apis.INCREMENTAL_ALTER_CONFIGS, lambda request: self._alter_configs(request, _changed_settings))
+        server.register(apis.ELECT_LEADERS, self._elect_leaders)
+        server.register(apis.ALTER_PARTITION_REASSIGNMENTS, self._alter_reassignments)
+        server.register(apis.LIST_PARTITION_REASSIGNMENTS, self._list_reassignments)
+
+    # Topics
+
+    async def _create_topics(self, request: KafkaRequest) -> Message:
+        calls, validate_only = ControllerCalls(self._server, request), request.body["validate_only"]
+        topics, results = _distinct(request.body["topics"], lambda topic: topic["name"])
+        specs = {}
+        for name, topic in topics.items():
+            try:
+                specs[name] = _topic_spec(topic)
+            except RayQueueError as error:
+                results[name] = _failure(error)
+        try:
+            native = rpc.CreateTopicsRequest(list(specs.values()), calls.wait_ms, validate_only)
+            results |= await calls.change_topics(rpc.CREATE_TOPICS, native)
+        except RayQueueError as error:
+            results |= dict.fromkeys(specs, _failure(error))
+        for name, result in results.items():
+            if not result:
+                results[name] = self._describe_new_topic(specs[name], validate_only)
+            elif result["error_code"] == TopicAlreadyExists.code:  # The native message names Python's arguments.
+                result["error_message"] = f"Topic {name!r} already exists."
+        return {"topics": [{"name": name, **result} for name, result in results.items()]}
+
+    def _describe_new_topic(self, spec: rpc.TopicSpec, validate_only: bool) -> Message:
+        state = self._loader.state
+        count, factor = topic_size(state, self._config, spec)
+        return {
+            "topic_id": NO_TOPIC_ID if validate_only else spec.topic_id,
+            "num_partitions": count,
+            "replication_factor": factor,
+            "configs": _topic_settings(state, TopicConfig.to_texts(spec.configs), factor),
+        }
+
+    async def _delete_topics(self, request: KafkaRequest) -> Message:
+        calls, body = ControllerCalls(self._server, request), request.body
+        wanted = body["topics"] if "topics" in body else [{"name": name} for name in body["topic_names"]]
+        topics, results = _distinct(wanted, lambda topic: (topic["name"], topic.get("topic_id", NO_TOPIC_ID)))
+        names = {}
+        try:
+            state = await calls.current_state()
+            for key in topics:
+                name, topic_id = key
+                if (name is None) == (topic_id == NO_TOPIC_ID):
+                    results[key] = _failure(ProtocolError("Identify a topic by either its name or its id."))
+                elif name is None and topic_id not in state.topics_by_id:
+                    results[key] = _failure(apis.UnknownTopicId("No topic has this id."))
+                else:
+                    names[key] = state.topics_by_id[topic_id].name if name is None else name
+            ids = {name: topic_id for (_, topic_id), name in names.items() if topic_id != NO_TOPIC_ID}
+            native = rpc.DeleteTopicsRequest(list(dict.fromkeys(names.values())), calls.wait_ms, ids)
+            by_name = await calls.change_topics(rpc.DELETE_TOPICS, native)
+            results |= {key: {"name": name, **by_name[name]} for key, name in names.items()}
+        except RayQueueError as error:
+            results = dict.fromkeys(topics, _failure(error)) | results
+        return {"responses": [{"name": key[0], "topic_id": key[1], **result} for key, result in results.items()]}
+
+    async def _create_partitions(self, request: KafkaRequest) -> Message:
+        calls = ControllerCalls(self._server, request)
+
+        async def create(topic: Message) -> Message:
+            name, count, assignments = topic["name"], topic["count"], topic["assignments"]
+            # The controller accepts the current number, because native clients retry.
+            if count == len(_find_topic(await calls.current_state(), name).partitions):
+                raise InvalidPartitions(f"Topic {name!r} already has {count} partitions.")
+            chosen = None if assignments is None else [_assignment(one["broker_ids"]) for one in assignments]
+            native = rpc.CreatePartitionsRequest(name, count, calls.wait_ms, request.body["validate_only"], chosen)
+            return (await calls.change_topics(rpc.CREATE_PARTITIONS, native))[name]
+
+        results = await _apply_each(request.body["topics"], lambda topic: topic["name"], create)
+        return {"results": [{"name": name, **result} for name, result in results.items()]}
+
+    def _describe_topic_partitions(self, request: KafkaRequest) -> Message:
+        """Returns one page of partitions in the order of topic names (KIP-966)."""
+        state, body = self._loader.state, request.body
+        cursor = body["cursor"] or {"topic_name": "", "partition_index": 0}
+        remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
+        topics: list[Message] = []
+        for name in sorted({topic["name"] for topic in body["topics"]} or state.topics):
+            if name < cursor["topic_name"]:
+                continue
+            if not remaining:
+                return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": 0}}
+            if (topic := state.topics.get(name)) is None:
+                topics.append({"name": name, "error_code": UnknownTopicOrPartition.code})
+                continue
+            first = max(0, cursor["partition_index"]) if name == cursor["topic_name"] else 0
+            page = topic.partitions[first : first + remaining]
+            topics.append(describe_topic(state, msgspec.structs.replace(topic, partitions=page)))
+            for entry, partition in zip(topics[-1]["partitions"], page, strict=True):
+                entry |= {
+                    "eligible_leader_replicas": replica_nodes(state, partition, partition.elr),
+                    "last_known_elr": [],
+                }
+            remaining -= len(page)
+            if first + len(page) < len(topic.partitions):
+                return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": first + len(page)}}
+        return {"topics": topics}
+
+    # Settings
+
+    def _list_config_resources(self, request: KafkaRequest) -> Message:
+        state = self._loader.state
+        names = {Resource.TOPIC: state.topics, Resource.BROKER: [str(node_id(*key)) for key in state.replica_actors]}
+        wanted = request.body["resource_types"] or names
+        return {
+            "config_resources": [
+                {"resource_type": kind, "resource_name": name}
+                for kind in names
+                if kind in wanted
+                for name in names[kind]
+            ]
+        }
+
+    async def _describe_configs(self, request: KafkaRequest) -> Message:
+        body, results = request.body, list[Message]()
+        for resource in body["resources"]:
+            await asyncio.sleep(0)  # Describing thousands of topics must not delay the records and the heartbeats.
+            kind, name = _resource_key(resource)
+            try:
+                if len(results) >= MAX_DESCRIBED_RESOURCES:
+                    raise ProtocolError(f"A request can describe at most {MAX_DESCRIBED_RESOURCES} resources.")
+                entries = self._settings_of(kind, name)
+            except RayQueueError as error:
+                results.append({**resource, **_failure(error)})
+                continue
+            if keys := set(resource["configuration_keys"] or ()):
+                entries = [entry for entry in entries if entry["name"] in keys]
+            for entry in entries:
+                if not body["include_synonyms"]:
+                    entry["synonyms"] = []
+                if not body.get("include_documentation"):
+                    entry["documentation"] = None
+            results.append({**resource, "configs": entries})
+        return {"results": results}
+
+    def _settings_of(self, kind: int, name: str) -> list[Message]:
+        state = self._loader.state
+        if kind == Resource.TOPIC:
+            topic = _find_topic(state, name)
+            return _topic_settings(state, topic.overrides, topic.smallest_factor)
+        if kind != Resource.BROKER:
+            raise ProtocolError(f"Only topics and brokers have settings, not resources of type {kind}.")
+        if not name:  # This stands for the dynamic defaults of all brokers, and there are none.
+            return []
+        actor = next((actor for key, actor in state.replica_actors.items() if str(node_id(*key)) == name), None)
+        if actor is None:
+            raise ProtocolError(f"The cluster has no node with the id {name!r}.")
+        protocol = ("SASL_" if self._server.actor.options.token else "") + self._config.security_protocol
+        identity = {
+            "advertised.listeners": f"{protocol}://{format_address(actor.host, actor.port)}",
+            "broker.id": name,
+            "node.id": name,
+        }
+        entries = [_entry(key, ValueType.STRING, {Source.STATIC_BROKER: value}) for key, value in identity.items()]
+        entries += [_broker_setting(self._config, setting) for setting in BrokerConfig.settings().values()]
+        entries += _topic_settings(
+            state, {}, topic_size(state, self._config, rpc.TopicSpec("", -1, -1, {}, b"", ""))[1]
+        )
+        return [{**entry, "read_only": True} for entry in entries]
+
+    async def _alter_configs(
+        self, request: KafkaRequest, to_changes: Callable[[ClusterState, Topic, list[Message]], dict[str, str | None]]
+    ) -> Message:
+        calls = ControllerCalls(self._server, request)
+
+        async def alter(resource: Message) -> Message:
+            kind, name = _resource_key(resource)
+            # Brokers have no dynamic settings to delete, but `kafka-reassign-partitions` always deletes its throttles.
+            if kind == Resource.BROKER and all(
+                one.get("config_operation") == Operation.DELETE for one in resource["configs"]
+            ):
+                return {}
+            if kind != Resource.TOPIC:
+                raise ProtocolError("Only topic settings can be changed. Pass broker settings to `rayqueue start`.")
+            state = await calls.current_state()
+            changes = to_changes(state, _find_topic(state, name), _without_repeats(resource["configs"]))
+            native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, request.body["validate_only"])
+            return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
+
+        results = await _apply_each(request.body["resources"], _resource_key, alter)
+        return {
+            "responses": [
+                {"resource_type": kind, "resource_name": name, **result} for (kind, name), result in results.items()
+            ]
+        }
+
+    # Partitions
+
+    async def _elect_leaders(self, request: KafkaRequest) -> Message:
+        calls, wanted = ControllerCalls(self._server, request), request.body["topic_partitions"]
+        election = request.body.get("election_type", PREFERRED_ELECTION)
+        results: dict[tuple[str, int], Message] = {
+            (topic["topic"], number): {} for topic in wanted or () for number in topic["partitions"]
+        }
+        response: Message = {}
+        try:
+            if election not in _ELECTION_FAILURES:
+                raise ProtocolError(f"The election type {election} is unknown.")
+            state = await calls.current_state()
+            keys = [(topic.name, one.partition) for topic, one in state.partitions()] if wanted is None else results
+            before = _find_partitions(state, list(keys), results)
+            ids = [(partition.topic_id, partition.partition) for partition in before.values()]
+            elected = await calls.call(rpc.ELECT_LEADERS, rpc.ElectLeadersRequest(ids, election == UNCLEAN_ELECTION))
+            after = _find_partitions(self._loader.state, before, {})
+            for (key, partition), code in zip(before.items(), elected.errors, strict=True):
+                if code == NotEnoughReplicas.code:
+                    code = _ELECTION_FAILURES[election]
+                elif not code and after.get(key, partition).leader_epoch == partition.leader_epoch:
+                    code = ErrorCode.ELECTION_NOT_NEEDED
+                if wanted is not None or code != ErrorCode.ELECTION_NOT_NEEDED:
+                    results[key] = {"error_code": code}
+        except RayQueueError as error:
+            response = _failure(error)
+            results = dict.fromkeys(results, response)
+        topics = _by_topic(results, "partition_id").items()
+        return {**response, "replica_election_results": [{"topic": t, "partition_result": ps} for t, ps in topics]}
+
+    async def _alter_reassignments(self, request: KafkaRequest) -> Message:
+        """Moves partitions between brokers. A partition keeps its slot, so only the broker of each node id counts."""
+        calls = ControllerCalls(self._server, request)
+        may_resize = request.body.get("allow_replication_factor_change", True)
+        wanted = [{"name": topic["name"], **one} for topic in request.body["topics"] for one in topic["partitions"]]
+        targets, results = _distinct(wanted, lambda one: (one["name"], one["partition_index"]))
+        changes = {}
+        try:
+            for key, partition in _find_partitions(await calls.current_state(), targets, results).items():
+                nodes = targets[key]["replicas"]
+                if nodes is not None and not may_resize and len(nodes) != len(partition.target or partition.replicas):
+                    results[key] = _failure(InvalidReplicationFactor("The request must keep the replication factor."))
+                else:
+                    replicas = None if nodes is None else _assignment(nodes).replicas
+                    changes[key] = rpc.Reassignment(partition.topic_id, partition.partition, replicas)
+            native = await calls.call(rpc.REASSIGN_PARTITIONS, rpc.ReassignPartitionsRequest(list(changes.values())))
+        except RayQueueError as error:
+            return _failure(error)
+        results |= {key: _failure(one) if one.error else {} for key, one in zip(changes, native.results, strict=True)}
+        topics = [{"name": name, "partitions": ps} for name, ps in _by_topic(results, "partition_index").items()]
+        return {"allow_replication_factor_change": may_resize, "responses": topics}
+
+    def _list_reassignments(self, request: KafkaRequest) -> Message:
+        state, topics = self._loader.state, request.body["topics"]
+        wanted = {(topic["name"], number) for topic in topics or () for number in topic["partition_indexes"]}
+        results = {}
+        for topic_id, number in sorted(state.reassigning):
+            key, partition = (state.topics_by_id[topic_id].name, number), state.partition(topic_id, number)
+            if topics is None or key in wanted:
+                removing = [broker_id for broker_id in partition.replicas if broker_id not in partition.target]
+                results[key] = {
+                    "replicas": replica_nodes(state, partition, partition.replicas),
+                    "adding_replicas": replica_nodes(state, partition, partition.adding),
+                    "removing_replicas": replica_nodes(state, partition, removing),
+                }
+        return {
+            "topics": [{"name": name, "partitions": ps} for name, ps in _by_topic(results, "partition_index").items()]
+        }
+
+
+# The entries of requests and responses
+
+
+def _failure(error: RayQueueError | rpc.NamedError) -> Message:
+    if isinstance(error, rpc.NamedError):
+        return {"error_code": error_code(error.error), "error_message": error.message}
+    return {"error_code": error_code(error.code), "error_message": str(error)}
+
+
+def _distinct(entries: list[Message], key: Callable[[Message], Key]) -> tuple[dict[Key, Message], dict[Key, Message]]:
+    """Returns the entries whose key occurs once, and a failure for each other key."""
+    counts = Counter(map(key, entries))
+    failure = _failure(ProtocolError("The request lists this entry more than once."))
+    distinct = {key(entry): entry for entry in entries if counts[key(entry)] == 1}
+    return distinct, {repeated: failure for repeated, count in counts.items() if count > 1}
+
+
+async def _apply_each(
+    entries: list[Message], key: Callable[[Message], Key], apply: Callable[[Message], Awaitable[Message]]
+) -> dict[Key, Message]:
+    """Applies the entries of a request one after the other, and returns the error fields for each key."""
+    distinct, results = _distinct(entries, key)
+    if len(distinct) > MAX_SHORT_LIST:
+        failure = _failure(ProtocolError(f"A request can change at most {MAX_SHORT_LIST} topics. Split it."))
+        return results | dict.fromkeys(distinct, failure)
+    for name, entry in distinct.items():
+        try:
+            results[name] = await apply(entry)
+        except RayQueueError as error:
+            results[name] = _failure(error)
+    return results
+
+
+def _by_topic(results: Mapping[tuple[str, int], Message], number_field: str) -> dict[str, list[Message]]:
+    topics: dict[str, list[Message]] = {}
+    for (name, number), result in results.items():
+        topics.setdefault(name, []).append({number_field: number, **result})
+    return topics
+
+
+def _find_topic(state: ClusterState, name: str) -> Topic:
+    if name not in state.topics:
+        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
+    return state.topics[name]
+
+
+def _find_partitions(
+    state: ClusterState, keys: Iterable[tuple[str, int]], failures: dict[tuple[str, int], Message]
+) -> dict[tuple[str, int], PartitionRecord]:
+    """Returns the partitions that exist, and adds the others to `failures`."""
+    found = {}
+    for name, number in keys:
+        if name in state.topics and 0 <= number < len(state.topics[name].partitions):
+            found[name, number] = state.topics[name].partitions[number]
+        else:
+            failures[name, number] = {"error_code": UnknownTopicOrPartition.code}
+    return found
+
+
+def _topic_spec(topic: Message) -> rpc.TopicSpec:
+    count, factor = topic["num_partitions"], topic["replication_factor"]
+    assignments = sorted(topic["assignments"], key=lambda one: one["partition_index"])
+    if assignments and (count, factor) != (-1, -1):
+        raise ProtocolError("With assignments, the number of partitions and the replication factor must be -1.")
+    if [one["partition_index"] for one in assignments] != list(range(len(assignments))):
+        raise InvalidReplicaAssignment("The assigned partitions must have consecutive numbers that start at 0.")
+    configs = {entry["name"]: _value_of(entry) for entry in _without_repeats(topic["configs"])}
+    chosen = [_assignment(one["broker_ids"]) for one in assignments]
+    return rpc.TopicSpec(topic["name"], count, factor, configs, b"", "", uuid.uuid4().bytes, chosen)
+
+
+def _assignment(nodes: list[int]) -> rpc.ReplicaAssignment:
+    """Converts node ids to brokers. All replicas of a partition have the same slot, which the first node determines."""
+    replicas = [node if node < 0 else broker_of(node) for node in nodes]  # The controller rejects a negative id.
+    return rpc.ReplicaAssignment(replicas, slot_of(nodes[0]) if nodes else 0)
+
+
+# Changes of settings
+
+
+def _resource_key(resource: Message) -> tuple[int, str]:
+    return resource["resource_type"], resource["resource_name"]
+
+
+def _without_repeats(entries: list[Message]) -> list[Message]:
+    if len({entry["name"] for entry in entries}) < len(entries):
+        raise ProtocolError("A setting is given twice. Remove one of them.")
+    return entries
+
+
+def _value_of(entry: Message) -> str:
+    if entry["value"] is None:
+        raise ConfigError(f"The setting {entry['name']!r} has no value.")
+    return entry["value"]
+
+
+def _replaced_settings(state: ClusterState, topic: Topic, entries: list[Message]) -> dict[str, str | None]:
+    """Returns the changes for AlterConfigs, which removes all overrides that the request lacks."""
+    return dict.fromkeys(topic.overrides) | {entry["name"]: entry["value"] for entry in entries}
+
+
+def _changed_settings(state: ClusterState, topic: Topic, entries: list[Message]) -> dict[str, str | None]:
+    """Returns the changes for IncrementalAlterConfigs."""
+    changes: dict[str, str | None] = {}
+    for entry in entries:
+        name, operation = entry["name"], entry["config_operation"]
+        if operation == Operation.SET:
+            changes[name] = _value_of(entry)
+        elif operation == Operation.DELETE:
+            if TopicConfig.find(name):  # A setting that rayqueue lacks is never set.
+                changes[name] = None
+        elif operation not in (Operation.APPEND, Operation.SUBTRACT):
+            raise ProtocolError(f"The operation {operation} for the setting {name!r} is unknown.")
+        elif name not in _LIST_SETTINGS:
+            raise ConfigError(f"Cannot append to or subtract from the setting {name!r}, which is not a list.")
+        else:
+            current = set(state.configs(topic)[name].split(","))
+            given = {item.strip() for item in _value_of(entry).split(",")}
+            changes[name] = ",".join(sorted(current | given if operation == Operation.APPEND else current - given))
+    return changes
+
+
+# Descriptions of settings
+
+
+def _entry(name: str, kind: ValueType, values: Mapping[Source, str | None], doc: str | None = None) -> Message:
+    """Describes a setting. `values` has its value in each source that defines it, in the order of precedence."""
+    synonyms = [{"name": name, "value": value, "source": source} for source, value in values.items()]
+    return {
+        "name": name,
+        "value": synonyms[0]["value"],
+        "config_source": synonyms[0]["source"],
+        "config_type": kind,
+        "is_sensitive": kind is ValueType.PASSWORD,
+        "synonyms": synonyms,
+        "documentation": doc,
+    }
+
+
+def _value_type(name: str, value: Any) -> ValueType:
+    types = {bool: ValueType.BOOLEAN, int: ValueType.LONG, float: ValueType.DOUBLE}
+    return ValueType.LIST if name in _LIST_SETTINGS else types.get(type(value), ValueType.STRING)
+
+
+def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: int) -> list[Message]:
+    built_in = effective_configs({}, {}, factor)
+    sources = {Source.TOPIC: overrides, Source.STATIC_BROKER: state.topic_defaults, Source.DEFAULT: built_in}
+    effective, entries = effective_configs(overrides, state.topic_defaults, factor), []
+    for name, setting in TopicConfig.settings().items():
+        values = {source: _kafka_value(name, given[name]) for source, given in sources.items() if name in given}
+        entry = _entry(name, _value_type(name, setting.default), values, setting.doc)
+        entries.append(entry | {"value": _kafka_value(name, effective[name])})
+    return entries
+
+
+def _kafka_value(name: str, value: str) -> str:
+    return "uncompressed" if (name, value) == ("compression.type", "none") else value
+
+
+def _broker_setting(config: BrokerConfig, setting: Setting) -> Message:
+    # The paths of the TLS files are hidden too, because native clients cannot read them.
+    if setting.secret or setting.name.startswith("ssl."):
+        return _entry(setting.name, ValueType.PASSWORD, {Source.STATIC_BROKER: None}, setting.doc)
+    value = getattr(config, setting.attribute)
+    values = {Source.STATIC_BROKER: value} if value != setting.default else {}
+    values[Source.DEFAULT] = setting.default
+    texts = {source: None if one is None else to_text(one) for source, one in values.items()}
+    return _entry(setting.name, _value_type(setting.name, value), texts, setting.doc)

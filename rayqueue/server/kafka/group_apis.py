@@ -1,0 +1,568 @@
+"""The Kafka APIs of consumer groups: both membership protocols, committed offsets, and group administration.
+
+For a Kafka client, the coordinator of a group is the replica actor that leads the group's partition of the offsets
+topic. That actor keeps no state of the group. It translates each request to a native RPC, and forwards it to the
+`GroupCoordinator` of its broker. Every other process responds with NOT_COORDINATOR.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from rayqueue._internal.concurrency import map_in_steps
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterMismatch,
+    GroupCoordinatorNotAvailable,
+    GroupNotFound,
+    NotGroupCoordinator,
+    PartitionNotOwned,
+    RayQueueError,
+    RecordTooLarge,
+    RequestTimeout,
+    StaleMemberEpoch,
+    UnknownTopicOrPartition,
+)
+from rayqueue.net.connection import ClientConnection
+from rayqueue.protocol import groups as rpc
+from rayqueue.protocol import kafka_groups
+from rayqueue.protocol.api import Api, Request, Response, decode, encode
+from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import ErrorCode, error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.groups import classic_group, consumer_protocol
+from rayqueue.server.groups.group import MAX_ID_LENGTH, check_id
+from rayqueue.server.groups.records import by_topic
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.topic_matcher import TopicMatcher
+from rayqueue.server.process import ServerProcess
+
+T = TypeVar("T")
+
+CONNECT_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 20.0
+# A rebalance takes up to the longest rebalance timeout of all members, which only the group coordinator knows. A member
+# waits at least for Kafka's default timeout. If the rebalance takes even longer, the member joins again.
+MIN_REBALANCE_WAIT_S = 300.0
+# A waiting request checks at this interval whether the group has moved, in case its coordinator hangs.
+LEADERSHIP_CHECK_INTERVAL_S = 0.25
+
+# The first versions with these features.
+JOIN_REQUIRES_MEMBER_ID = 4  # KIP-394
+JOIN_CAN_SKIP_ASSIGNMENT = 9  # KIP-814
+DESCRIBE_REPORTS_NOT_FOUND = 6  # KIP-1043
+
+CONSUMER_MEMBER_TYPE = 1
+# DescribeGroups knows only the states of classic groups.
+CLASSIC_STATES = {"Assigning": classic_group.PREPARING_REBALANCE, "Reconciling": classic_group.COMPLETING_REBALANCE}
+# Kafka's errors for one partition of a commit. A Kafka consumer retries or gives up a commit with a stale epoch, but it
+# would not know what to do with any other error for a partition that it has lost.
+COMMIT_ERRORS = {
+    PartitionNotOwned.code: StaleMemberEpoch.code,
+    RecordTooLarge.code: ErrorCode.OFFSET_METADATA_TOO_LARGE,
+}
+
+
+class LocalGroupCoordinator:
+    """A process's connection to the group coordinator of its broker. All Kafka clients of the process share it."""
+
+    def __init__(self, actor: ServerProcess) -> None:
+        self._actor = actor
+        self._connection: ClientConnection | None = None
+        self._connecting = asyncio.Lock()
+        actor.spawn(self._close_when_stopped())
+
+    def led_shards(self) -> list[int]:
+        """Returns the partitions of the offsets topic that this process leads."""
+        topic = self._actor.metadata.state.topics.get(GROUPS_TOPIC)
+        return [shard for shard in range(len(topic.partitions)) if self._leads(shard)] if topic else []
+
+    async def call(self, api: Api[Any, Response], request: Any, timeout_s: float = REQUEST_TIMEOUT_S) -> Response:
+        """Sends a request about the group `request.group_id`, like `call_shard`."""
+        check_id("group id", request.group_id)
+        topic = self._actor.metadata.state.topics.get(GROUPS_TOPIC)
+        if topic is None:
+            raise _not_coordinator_error()
+        return await self.call_shard(rpc.shard_of(request.group_id, len(topic.partitions)), api, request, timeout_s)
+
+    async def call_shard(self, shard: int, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
+        """Sends a request to a shard that this process leads.
+
+        Raises:
+            NotGroupCoordinator: This process does not lead the shard, or has stopped leading it.
+            GroupCoordinatorNotAvailable: The group coordinator did not respond.
+            ProtocolError: The request exceeds a limit of the RPC.
+            RayQueueError: The group coordinator responded with this error.
+        """
+        if not self._leads(shard):
+            raise _not_coordinator_error()
+        decode(encode(request), api.request)  # The coordinator would close the shared connection for such a request.
+        call = asyncio.ensure_future(self._send(api, request, timeout_s))
+        try:
+            while not (await asyncio.wait([call], timeout=LEADERSHIP_CHECK_INTERVAL_S))[0]:
+                if not self._leads(shard):
+                    raise _not_coordinator_error()
+            return call.result()
+        except (BrokerNotAvailable, ClusterMismatch, RequestTimeout) as error:
+            raise GroupCoordinatorNotAvailable(f"Failed to reach the group coordinator: {error}") from error
+        finally:
+            call.cancel()
+
+    async def _close_when_stopped(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+
+    def _leads(self, shard: int) -> bool:
+        state = self._actor.metadata.state
+        leader = state.leader_actor(state.topics[GROUPS_TOPIC].partitions[shard])
+        return leader is not None and leader.incarnation == self._actor.incarnation
+
+    async def _send(self, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
+        return await (await self._connect()).call(api, request, timeout_s)
+
+    async def _connect(self) -> ClientConnection:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S), self._connecting:
+                broker_id, connection = self._actor.options.broker_id, self._connection
+                peer = self._actor.metadata.state.group_actors.get(broker_id)
+                if peer is None:
+                    raise BrokerNotAvailable(f"The group coordinator of broker {broker_id} is starting.")
+                if (
+                    connection is None
+                    or connection.closed
+                    or connection.handshake.identity.incarnation != peer.incarnation
+                ):
+                    self._close()
+                    connection = self._connection = await self._actor.connector.connect(
+                        peer.host, peer.port, CONNECT_TIMEOUT_S, broker_id=broker_id, incarnation=peer.incarnation
+                    )
+                return connection
+        except TimeoutError:
+            raise RequestTimeout(f"Failed to connect in {CONNECT_TIMEOUT_S:g} s.") from None
+
+
+class GroupApis:
+    """The handlers. They report a `RayQueueError` with Kafka's error code."""
+
+    def __init__(self, server: KafkaServer) -> None:
+        self._loader = server.actor.metadata
+        self._coordinator = LocalGroupCoordinator(server.actor)
+        self._matcher = TopicMatcher()
+        for api, handler in {
+            apis.JOIN_GROUP: self._join_group,
+            apis.SYNC_GROUP: self._sync_group,
+            apis.HEARTBEAT: self._heartbeat,
+            apis.LEAVE_GROUP: self._leave_group,
+            apis.CONSUMER_GROUP_HEARTBEAT: self._consumer_group_heartbeat,
+            apis.OFFSET_COMMIT: self._offset_commit,
+            apis.OFFSET_FETCH: self._offset_fetch,
+            apis.OFFSET_DELETE: self._offset_delete,
+            apis.LIST_GROUPS: self._list_groups,
+            apis.DESCRIBE_GROUPS: self._describe_groups,
+            apis.CONSUMER_GROUP_DESCRIBE: self._consumer_group_describe,
+            apis.DELETE_GROUPS: self._delete_groups,
+        }.items():
+            server.register(api, partial(_or_error, handler))
+
+    # Classic groups
+
+    async def _join_group(self, request: KafkaRequest) -> Message:
+        body = request.body
+        instance_id = body.get("group_instance_id") or ""
+        join = kafka_groups.JoinGroupRequest(
+            group_id=body["group_id"],
+            member_id=body["member_id"],
+            new_member_id=_new_member_id(instance_id or request.client_id),
+            protocol_type=body["protocol_type"],
+            protocols=[kafka_groups.GroupProtocol(entry["name"], entry["metadata"]) for entry in body["protocols"]],
+            session_timeout_ms=body["session_timeout"],
+            rebalance_timeout_ms=body.get("rebalance_timeout", -1),
+            instance_id=instance_id,
+            host=request.client_host,
+            client_id=request.client_id,
+            requires_member_id=request.version >= JOIN_REQUIRES_MEMBER_ID,
+            can_skip_assignment=request.version >= JOIN_CAN_SKIP_ASSIGNMENT,
+        )
+        if join.rebalance_timeout_ms < 0:
+            join.rebalance_timeout_ms = join.session_timeout_ms
+        timeout_s = max(join.rebalance_timeout_ms / 1000, MIN_REBALANCE_WAIT_S) + REQUEST_TIMEOUT_S
+        try:
+            response = await self._coordinator.call(kafka_groups.JOIN_GROUP, join, timeout_s)
+        except RayQueueError as error:
+            return {**_error(error), "member_id": join.member_id}
+        if response.generation == kafka_groups.NO_GENERATION:
+            return {"error_code": ErrorCode.MEMBER_ID_REQUIRED, "member_id": response.member_id}
+        return {
+            "generation_id": response.generation,
+            "protocol_type": response.protocol_type,
+            "protocol_name": response.protocol,
+            "leader": response.leader_id,
+            "skip_assignment": response.skip_assignment,
+            "member_id": response.member_id,
+            "members": [
+                {"member_id": one.member_id, "group_instance_id": one.instance_id or None, "metadata": one.metadata}
+                for one in response.members
+            ],
+        }
+
+    async def _sync_group(self, request: KafkaRequest) -> Message:
+        body = request.body
+        sync = kafka_groups.SyncGroupRequest(
+            group_id=body["group_id"],
+            member_id=body["member_id"],
+            generation=body["generation_id"],
+            assignments=[
+                kafka_groups.AssignedMember(one["member_id"], one["assignment"]) for one in body["assignments"]
+            ],
+            instance_id=body.get("group_instance_id") or "",
+            protocol_type=body.get("protocol_type"),
+            protocol=body.get("protocol_name"),
+        )
+        response = await self._coordinator.call(kafka_groups.SYNC_GROUP, sync, MIN_REBALANCE_WAIT_S)
+        return {
+            "protocol_type": response.protocol_type,
+            "protocol_name": response.protocol,
+            "assignment": response.assignment,
+        }
+
+    async def _heartbeat(self, request: KafkaRequest) -> Message:
+        body = request.body
+        heartbeat = kafka_groups.ClassicHeartbeatRequest(
+            body["group_id"], body["member_id"], body["generation_id"], body.get("group_instance_id") or ""
+        )
+        await self._coordinator.call(kafka_groups.CLASSIC_HEARTBEAT, heartbeat)
+        return {}
+
+    async def _leave_group(self, request: KafkaRequest) -> Message:
+        body = request.body
+        members = body.get("members", [body])  # Old versions name one member in the request itself.
+        identities = [
+            kafka_groups.MemberIdentity(member["member_id"], member.get("group_instance_id") or "")
+            for member in members
+        ]
+        leave = kafka_groups.LeaveGroupRequest(body["group_id"], identities)
+        errors = (await self._coordinator.call(kafka_groups.LEAVE_GROUP, leave)).errors
+        if "members" not in body:
+            return {"error_code": errors[0]}
+        return {"members": [{**member, "error_code": code} for member, code in zip(members, errors, strict=True)]}
+
+    # KIP-848
+
+    async def _consumer_group_heartbeat(self, request: KafkaRequest) -> Message:
+        body = request.body
+        heartbeat = kafka_groups.KafkaHeartbeatRequest(
+            group_id=body["group_id"],
+            member_id=body["member_id"],
+            member_epoch=body["member_epoch"],
+            instance_id=body["instance_id"] or "",
+            host=request.client_host,
+            client_id=request.client_id,
+            rebalance_timeout_ms=None if body["rebalance_timeout"] < 0 else body["rebalance_timeout"],
+            topics=body["subscribed_topic_names"],
+            regex=body.get("subscribed_topic_regex"),
+            assignor=body["server_assignor"],
+        )
+        if not heartbeat.member_id and heartbeat.member_epoch == rpc.JOIN_EPOCH:
+            heartbeat.member_id = _new_member_id(request.client_id)  # Clients generate it since KIP-1082.
+        if body["topic_partitions"] is not None:
+            heartbeat.owned = [
+                GroupPartition(topic["topic_id"], number)
+                for topic in body["topic_partitions"]
+                for number in topic["partitions"]
+            ]
+        try:
+            response = await self._send_heartbeat(heartbeat)
+        except StaleMemberEpoch as error:
+            return {**_error(error), "error_code": ErrorCode.FENCED_MEMBER_EPOCH}
+        message: Message = {
+            "member_id": heartbeat.member_id,
+            "member_epoch": response.member_epoch,
+            "heartbeat_interval": response.heartbeat_interval_ms,
+        }
+        if response.assignment is not None:
+            topics = [{"topic_id": key, "partitions": value} for key, value in by_topic(response.assignment).items()]
+            message["assignment"] = {"topic_partitions": topics}
+        return message
+
+    async def _send_heartbeat(self, request: kafka_groups.KafkaHeartbeatRequest) -> kafka_groups.KafkaHeartbeatResponse:
+        """Forwards a heartbeat, and keeps the matches of the member's regular expression up to date."""
+        if request.regex is not None and request.member_epoch >= rpc.JOIN_EPOCH:
+            request.matched_topics = await self._match(request.regex)
+        response = await self._coordinator.call(kafka_groups.KAFKA_HEARTBEAT, request)
+        if request.regex is None and (matches := await self._match(response.regex)) != response.matched_topics:
+            request = replace(request, regex=response.regex, matched_topics=matches)
+            response = await self._coordinator.call(kafka_groups.KAFKA_HEARTBEAT, request)
+        return response
+
+    async def _match(self, regex: str) -> list[str]:
+        if not regex:
+            return []
+        return await self._matcher.match(regex, list(self._loader.state.topics))
+
+    # Offsets
+
+    def _partition(self, topic_name: str, number: int) -> GroupPartition | None:
+        """Returns a partition with its topic id, or None if it does not exist."""
+        topic = self._loader.state.topics.get(topic_name)
+        return GroupPartition(topic.topic_id, number) if topic and 0 <= number < len(topic.partitions) else None
+
+    def _partitions(self, topics: list[Message]) -> list[tuple[GroupPartition | None, Message]]:
+        """Resolves the partitions in the `topics` of an OffsetCommit or OffsetDelete request."""
+        return [
+            (self._partition(topic["name"], entry["partition_index"]), entry)
+            for topic in topics
+            for entry in topic["partitions"]
+        ]
+
+    async def _offset_commit(self, request: KafkaRequest) -> Message:
+        body = request.body
+        partitions = self._partitions(body["topics"])
+        offsets = [
+            CommittedOffset(
+                partition.topic_id,
+                partition.partition,
+                entry["committed_offset"],
+                entry.get("committed_leader_epoch", -1),
+                entry["committed_metadata"] or "",
+            )
+            for partition, entry in partitions
+            if partition is not None
+        ]
+        commit = kafka_groups.KafkaCommitRequest(
+            body["group_id"],
+            body["member_id"],
+            body["generation_id_or_member_epoch"],
+            offsets,
+            body.get("group_instance_id") or "",
+        )
+        try:
+            errors = iter((await self._coordinator.call(kafka_groups.KAFKA_COMMIT, commit)).errors)
+        except RayQueueError as error:
+            code = ErrorCode.INVALID_COMMIT_OFFSET_SIZE if isinstance(error, RecordTooLarge) else error_code(error.code)
+            return _partition_errors(body["topics"], [code] * len(partitions))
+        codes = [UnknownTopicOrPartition.code if partition is None else next(errors) for partition, _ in partitions]
+        return _partition_errors(body["topics"], [COMMIT_ERRORS.get(code, code) for code in codes])
+
+    async def _offset_fetch(self, request: KafkaRequest) -> Message:
+        if "groups" not in request.body:
+            return await self._fetch_offsets(request.body)
+        groups = {group["group_id"]: group for group in request.body["groups"]}
+        return {"groups": await map_in_steps(self._fetch_offsets, groups.values())}
+
+    async def _fetch_offsets(self, group: Message) -> Message:
+        """Returns the offsets of one group. Each partition appears once, so a small request has a small response."""
+        group_id = group["group_id"]
+        wanted = {
+            (topic["name"], number): self._partition(topic["name"], number)
+            for topic in group["topics"] or ()
+            for number in topic["partition_indexes"]
+        }
+        partitions = None if group["topics"] is None else [key for key in wanted.values() if key is not None]
+        code, offsets = 0, []
+        try:
+            fetch = rpc.OffsetFetchRequest(group_id, partitions)
+            offsets = (await self._coordinator.call(rpc.OFFSET_FETCH, fetch)).offsets
+        except RayQueueError as error:
+            code = error_code(error.code)
+        found: dict[GroupPartition | None, CommittedOffset] = {}
+        for offset in offsets:
+            partition = GroupPartition(offset.topic_id, offset.partition)
+            found[partition] = offset
+            if partitions is None and (topic := self._loader.state.topics_by_id.get(offset.topic_id)) is not None:
+                wanted[topic.name, offset.partition] = partition
+        topics: dict[str, list[Message]] = {}
+        for (name, number), key in wanted.items():
+            offset = found.get(key) or CommittedOffset(b"", number, NO_OFFSET)
+            entry = {
+                "partition_index": number,
+                "committed_offset": offset.offset,
+                "committed_leader_epoch": offset.leader_epoch,
+                "metadata": offset.metadata,
+                "error_code": code,  # Version 1 has no error code for the group.
+            }
+            topics.setdefault(name, []).append(entry)
+        entries = [{"name": name, "partitions": entries} for name, entries in topics.items()]
+        return {"group_id": group_id, "error_code": code, "topics": entries}
+
+    async def _offset_delete(self, request: KafkaRequest) -> Message:
+        group_id, topics = request.body["group_id"], request.body["topics"]
+        group = await self._describe(group_id)
+        subscribed = {name for member in group.members for name in member.topics}
+        codes, deleted = [], []
+        for topic in topics:
+            for partition, _ in self._partitions([topic]):
+                if partition is None:
+                    codes.append(UnknownTopicOrPartition.code)
+                elif topic["name"] in subscribed:
+                    codes.append(ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC)
+                else:
+                    codes.append(0)
+                    deleted.append(partition)
+        await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id, deleted))
+        return _partition_errors(topics, codes)
+
+    # Administration
+
+    async def _list_groups(self, request: KafkaRequest) -> Message:
+        states = {state.lower() for state in request.body.get("states_filter", ())}
+        types = {name.lower() for name in request.body.get("types_filter", ())}
+
+        async def list_shard(shard: int) -> rpc.ListGroupsResponse:
+            listing = rpc.ListGroupsRequest(shard)
+            return await self._coordinator.call_shard(shard, rpc.LIST_GROUPS, listing, REQUEST_TIMEOUT_S)
+
+        try:
+            responses = await map_in_steps(list_shard, self._coordinator.led_shards())
+        except NotGroupCoordinator:  # Clients retry this API only after the errors of a coordinator that is starting.
+            return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
+        groups = [
+            {
+                "group_id": group.group_id,
+                "protocol_type": group.protocol_type,
+                "group_state": group.state,
+                "group_type": group.group_type or CLASSIC_GROUP,  # Kafka's type for a group that only has offsets.
+            }
+            for response in responses
+            for group in response.groups
+        ]
+        return {
+            "groups": [
+                group
+                for group in groups
+                if (not states or group["group_state"].lower() in states)
+                and (not types or group["group_type"] in types)
+            ]
+        }
+
+    async def _describe(self, group_id: str) -> rpc.DescribeGroupResponse:
+        return await self._coordinator.call(rpc.DESCRIBE_GROUP, rpc.DescribeGroupRequest(group_id))
+
+    async def _describe_groups(self, request: KafkaRequest) -> Message:
+        """Describes groups of both types, so that tools without ConsumerGroupDescribe can show all of them."""
+
+        async def describe(group_id: str) -> Message:
+            try:
+                group = await self._describe(group_id)
+            except GroupNotFound:
+                if request.version >= DESCRIBE_REPORTS_NOT_FOUND:
+                    raise
+                return {"group_state": "Dead"}
+            return {
+                "group_state": CLASSIC_STATES.get(group.state, group.state),
+                "protocol_type": group.protocol_type,
+                "protocol_data": group.assignor if group.state == classic_group.STABLE else "",
+                "members": [_describe_classic_member(member, group.group_type) for member in group.members],
+            }
+
+        return {"groups": await _for_each_group(request.body["groups"], describe)}
+
+    async def _consumer_group_describe(self, request: KafkaRequest) -> Message:
+        async def describe(group_id: str) -> Message:
+            group = await self._describe(group_id)
+            if group.group_type != CONSUMER_GROUP:  # The client then sends DescribeGroups.
+                raise GroupNotFound(f"Group {group_id!r} is not a consumer group.")
+            return {
+                "group_state": group.state,
+                "group_epoch": group.group_epoch,
+                "assignment_epoch": group.assignment_epoch,
+                "assignor_name": group.assignor,
+                "members": [_describe_consumer_member(member) for member in group.members],
+            }
+
+        return {"groups": await _for_each_group(request.body["group_ids"], describe)}
+
+    async def _delete_groups(self, request: KafkaRequest) -> Message:
+        async def delete(group_id: str) -> Message:
+            await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id))
+            return {}
+
+        return {"results": await _for_each_group(request.body["groups_names"], delete)}
+
+
+def _not_coordinator_error() -> NotGroupCoordinator:
+    return NotGroupCoordinator("This node is not the coordinator of the group. Look up the coordinator again.")
+
+
+def _new_member_id(prefix: str) -> str:
+    suffix = f"-{uuid.uuid4()}"
+    return prefix[: MAX_ID_LENGTH - len(suffix)] + suffix
+
+
+def _error(error: RayQueueError) -> Message:
+    return {"error_code": error_code(error.code), "error_message": str(error)}
+
+
+async def _or_error(handler: Callable[[T], Awaitable[Message]], argument: T) -> Message:
+    """Returns the handler's message, or one that reports its error."""
+    try:
+        return await handler(argument)
+    except RayQueueError as error:
+        return _error(error)
+
+
+async def _for_each_group(group_ids: list[str], handler: Callable[[str], Awaitable[Message]]) -> list[Message]:
+    """Returns the handler's message or error for each distinct group."""
+
+    async def handle(group_id: str) -> Message:
+        return {"group_id": group_id, **await _or_error(handler, group_id)}
+
+    return await map_in_steps(handle, dict.fromkeys(group_ids))
+
+
+def _partition_errors(topics: list[Message], codes: list[int]) -> Message:
+    """Returns a response that has one of `codes` for each partition of a request."""
+    remaining = iter(codes)
+    return {
+        "topics": [
+            {**topic, "partitions": [{**entry, "error_code": next(remaining)} for entry in topic["partitions"]]}
+            for topic in topics
+        ]
+    }
+
+
+def _describe_member(member: rpc.MemberDescription) -> Message:
+    return {"member_id": member.member_id, "client_id": member.client_id, "client_host": f"/{member.host}"}
+
+
+def _describe_classic_member(member: rpc.MemberDescription, group_type: str) -> Message:
+    metadata, assignment = member.classic_metadata, member.classic_assignment
+    if group_type == CONSUMER_GROUP:
+        metadata = consumer_protocol.encode_subscription(member.topics)
+        assignment = consumer_protocol.encode_assignment({topic.topic: topic.partitions for topic in member.assigned})
+    return {
+        **_describe_member(member),
+        "group_instance_id": member.instance_id or None,
+        "member_metadata": metadata,
+        "member_assignment": assignment,
+    }
+
+
+def _describe_consumer_member(member: rpc.MemberDescription) -> Message:
+    def assignment(topics: list[rpc.AssignedTopic]) -> Message:
+        entries = [{"topic_id": one.topic_id, "topic_name": one.topic, "partitions": one.partitions} for one in topics]
+        return {"topic_partitions": entries}
+
+    return {
+        **_describe_member(member),
+        "instance_id": member.instance_id or None,
+        "member_epoch": member.member_epoch,
+        "subscribed_topic_names": member.topics,
+        "subscribed_topic_regex": member.regex or None,
+        "assignment": assignment(member.assigned),
+        "target_assignment": assignment(member.target),
+        "member_type": CONSUMER_MEMBER_TYPE,
+    }

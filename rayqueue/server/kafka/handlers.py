@@ -1,0 +1,22 @@
+"""The Kafka APIs that both brokers and replica actors serve.
+
+A replica actor adds the APIs that need its logs. They are not registered here, so that a broker does not load Arrow.
+"""
+
+from __future__ import annotations
+
+from rayqueue.server.cluster_service import ClusterService
+from rayqueue.server.kafka.admin_apis import AdminApis
+from rayqueue.server.kafka.group_apis import GroupApis
+from rayqueue.server.kafka.metadata_apis import MetadataApis
+from rayqueue.server.kafka.server import KafkaServer
+from rayqueue.server.process import ServerProcess
+
+
+def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaServer:
+    """Makes the listener of a broker or a replica actor accept Kafka clients, and returns the server."""
+    server = KafkaServer(actor)
+    MetadataApis(server, cluster)
+    AdminApis(server)
+    GroupApis(server)
+    return server

@@ -1,0 +1,109 @@
+"""The Kafka APIs that look up offsets, delete records and describe the logs of a replica actor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from rayqueue._internal.concurrency import map_in_steps
+from rayqueue.errors import RayQueueError, UnsupportedVersion
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
+from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.storage.log import Log
+
+MAX_TIMESTAMP = -3  # Asks for the record with the largest timestamp (KIP-734).
+ALL_RECORDS = -1
+
+# Receives a partition that this process leads and its entry in the request, and returns the fields of its response.
+Query = Callable[[Partition, Message], Awaitable[Message]]
+
+
+class LogApis:
+    """Handles these requests for one replica actor."""
+
+    def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
+        self._partitions = partitions
+        self._directory = str(server.actor.options.directory)
+        server.register(apis.LIST_OFFSETS, partial(self._for_each_partition, _list_offset))
+        server.register(apis.OFFSET_FOR_LEADER_EPOCH, partial(self._for_each_partition, _offset_for_leader_epoch))
+        server.register(apis.DELETE_RECORDS, self._delete_records)
+        server.register(apis.DESCRIBE_LOG_DIRS, self._describe_log_dirs)
+
+    async def _for_each_partition(self, query: Query, request: KafkaRequest) -> Message:
+        """Runs a query for each partition. The error of one partition does not affect the others."""
+
+        async def run(key: str | bytes, entry: Message) -> Message:
+            name = "partition" if "partition" in entry else "partition_index"
+            try:
+                _, partition = self._partitions.leader(key, entry[name], entry.get("current_leader_epoch", NO_EPOCH))
+                return {name: entry[name], **await query(partition, entry)}
+            except RayQueueError as error:
+                return {name: entry[name], "error_code": error_code(error.code), "low_watermark": -1}
+
+        for topic in request.body["topics"]:
+            topic["partitions"] = await map_in_steps(partial(run, topic_key(topic)), topic["partitions"])
+        return {"topics": request.body["topics"]}
+
+    def _delete_records(self, request: KafkaRequest) -> Awaitable[Message]:
+        timeout_s = min(request.body["timeout"] / 1000, DELETE_RECORDS_TIMEOUT_S)
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
+
+        async def delete(partition: Partition, entry: Message) -> Message:
+            offset = partition.high_watermark if entry["offset"] == ALL_RECORDS else entry["offset"]
+            return {"low_watermark": await partition.delete_records(offset, deadline_s)}
+
+        return self._for_each_partition(delete, request)
+
+    def _describe_log_dirs(self, request: KafkaRequest) -> Message:
+        topics = request.body["topics"]
+        wanted = (
+            None if topics is None else {(topic["topic"], index) for topic in topics for index in topic["partitions"]}
+        )
+        logs: dict[str, list[Message]] = {}
+        for partition in self._partitions.manager.partitions.values():
+            name, log = partition.topic.name, partition.log
+            if log is not None and (wanted is None or (name, partition.index) in wanted):
+                logs.setdefault(name, []).append({"partition_index": partition.index, "partition_size": log.size_bytes})
+        described = [{"name": name, "partitions": partitions} for name, partitions in logs.items()]
+        return {"results": [{"log_dir": self._directory, "topics": described}]}
+
+
+async def _list_offset(partition: Partition, entry: Message) -> Message:
+    log, high_watermark, timestamp = partition.leader_log(), partition.high_watermark, entry["timestamp"]
+    found: tuple[int, int] | None
+    if timestamp == LATEST_TIMESTAMP:
+        return {"offset": high_watermark, "leader_epoch": partition.leader_epoch}
+    if timestamp == EARLIEST_TIMESTAMP:
+        found = log.start_offset, -1
+    elif timestamp == MAX_TIMESTAMP:
+        found = await partition.read_log(partial(_offset_of_largest_timestamp, high_watermark))
+    elif timestamp >= 0:
+        found = await partition.read_log(lambda log: log.offset_for_timestamp(timestamp, high_watermark))
+    else:
+        raise UnsupportedVersion(f"The special timestamp {timestamp} is not supported.")
+    if found is None:
+        return {}
+    return {"offset": found[0], "timestamp": found[1], "leader_epoch": partition.epoch_of(found[0])}
+
+
+def _offset_of_largest_timestamp(high_watermark: int, log: Log) -> tuple[int, int] | None:
+    largest = 0
+    for entries in log.entries_from(log.start_offset):
+        committed = entries[(entries["last_offset"] < high_watermark) & (entries["record_count"] > 0)]
+        largest = int(committed["max_timestamp"].max(initial=largest))
+    return log.offset_for_timestamp(largest, high_watermark)
+
+
+async def _offset_for_leader_epoch(partition: Partition, entry: Message) -> Message:
+    """Returns where an epoch ends. A consumer that has read beyond that offset has seen truncated records (KIP-320)."""
+    if not 0 <= entry["leader_epoch"] <= partition.leader_epoch:
+        return {}
+    epoch, end_offset = partition.end_of_epoch(entry["leader_epoch"])
+    return {"leader_epoch": epoch, "end_offset": end_offset}

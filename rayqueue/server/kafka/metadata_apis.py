@@ -1,0 +1,173 @@
+"""The Kafka APIs by which a client finds the nodes, the leaders and its group coordinator, and gets a producer id."""
+
+from __future__ import annotations
+
+import logging
+
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
+from rayqueue.errors import (
+    GroupCoordinatorNotAvailable,
+    InvalidTopic,
+    ProtocolError,
+    RayQueueError,
+    UnknownTopicOrPartition,
+)
+from rayqueue.protocol.groups import FindGroupCoordinatorRequest
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, ReplicaActorRecord, Topic
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+
+log = logging.getLogger(__name__)
+
+GROUP_KEY_TYPE = 0
+TRANSACTION_KEY_TYPE = 1
+BROKER_ENDPOINT_TYPE = 1
+
+
+class MetadataApis:
+    """Answers from this process's copy of the metadata, so that clients keep working while no coordinator is active."""
+
+    def __init__(self, server: KafkaServer, cluster: ClusterService) -> None:
+        self._loader = server.actor.metadata
+        self._cluster = cluster
+        server.register(apis.METADATA, self._metadata)
+        server.register(apis.DESCRIBE_CLUSTER, self._describe_cluster)
+        server.register(apis.FIND_COORDINATOR, self._find_coordinator)
+        server.register(apis.INIT_PRODUCER_ID, self._init_producer_id)
+
+    async def _metadata(self, request: KafkaRequest) -> Message:
+        wanted = request.body["topics"]
+        if wanted is None or (not wanted and request.version == 0):
+            topics = [
+                describe_topic(self._loader.state, topic) for _, topic in sorted(self._loader.state.topics.items())
+            ]
+        else:
+            # Each topic is described once, so that a small request cannot cause a huge response.
+            keys = list(dict.fromkeys(topic["name"] or topic.get("topic_id", NO_TOPIC_ID) for topic in wanted))
+            errors: dict[str, int] = {}
+            if request.body.get("allow_auto_topic_creation", True):
+                errors = await self._create_missing([key for key in keys if isinstance(key, str)])
+            topics = [self._describe_requested(key, errors) for key in keys]
+        return {**_describe_nodes(self._loader.state), "topics": topics}
+
+    async def _create_missing(self, names: list[str]) -> dict[str, int]:
+        """Creates topics if `auto.create.topics.enable` is set, and returns the error codes of the failures."""
+        try:
+            results = await self._cluster.auto_create(names)
+        except RayQueueError:  # No coordinator is active, and this error makes the client ask again.
+            return dict.fromkeys(names, ErrorCode.LEADER_NOT_AVAILABLE)
+        return {result.name: result.error for result in results if result.error == InvalidTopic.code}
+
+    def _describe_requested(self, key: str | bytes, errors: dict[str, int]) -> Message:
+        state = self._loader.state
+        topic = state.topics.get(key) if isinstance(key, str) else state.topics_by_id.get(key)
+        if topic is not None:
+            return describe_topic(state, topic)
+        if isinstance(key, str):
+            return {"name": key, "error_code": errors.get(key, UnknownTopicOrPartition.code)}
+        return {"topic_id": key, "error_code": UnknownTopicId.code}
+
+    def _describe_cluster(self, request: KafkaRequest) -> Message:
+        if request.body.get("endpoint_type", BROKER_ENDPOINT_TYPE) != BROKER_ENDPOINT_TYPE:
+            return {
+                "error_code": ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
+                "error_message": "The coordinators do not accept Kafka clients. Use bootstrap.servers.",
+            }
+        response = _describe_nodes(self._loader.state)
+        response["brokers"] = [{**node, "broker_id": node["node_id"]} for node in response["brokers"]]
+        return response
+
+    async def _find_coordinator(self, request: KafkaRequest) -> Message:
+        key_type = request.body.get("key_type", GROUP_KEY_TYPE)
+        keys = request.body["coordinator_keys"] if "coordinator_keys" in request.body else [request.body["key"]]
+        if keys and key_type == GROUP_KEY_TYPE:
+            try:
+                await self._cluster.find_group_coordinator(FindGroupCoordinatorRequest(keys[0]))
+            except RayQueueError as error:  # This call only creates the offsets topic and waits for a failover.
+                log.debug("Failed to find the coordinator of group %r: %s", keys[0], error)
+        coordinators = [self._coordinator_of(key, key_type) for key in keys]
+        return {"coordinators": coordinators} if "coordinator_keys" in request.body else coordinators[0]
+
+    def _coordinator_of(self, key: str, key_type: int) -> Message:
+        """Returns the node that leads the group's partition of the offsets topic. It forwards the group's requests."""
+        failure = {"key": key, "node_id": NO_NODE, "port": -1}
+        if key_type == TRANSACTION_KEY_TYPE:
+            # Clients treat this code as fatal. After most other codes, they would retry until their timeout.
+            code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            return {**failure, "error_code": code, "error_message": "rayqueue has no transactions."}
+        if key_type != GROUP_KEY_TYPE:
+            return {**failure, "error_code": ProtocolError.code, "error_message": "rayqueue has no share groups."}
+        try:
+            address = find_group_coordinator(self._loader.state, FindGroupCoordinatorRequest(key))
+        except GroupCoordinatorNotAvailable as error:
+            return {**failure, "error_code": error.code, "error_message": str(error)}
+        state = self._loader.state
+        leader = _online_leader(state, state.topics[GROUPS_TOPIC].partitions[address.shard])
+        if leader is None:
+            message = f"The leader of {GROUPS_TOPIC}-{address.shard} is offline."
+            return {**failure, "error_code": GroupCoordinatorNotAvailable.code, "error_message": message}
+        return {"key": key, **_describe_node(leader)}
+
+    async def _init_producer_id(self, request: KafkaRequest) -> Message:
+        if request.body["transactional_id"] is not None:
+            return {"error_code": ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "producer_epoch": -1}
+        try:
+            return {"producer_id": await self._cluster.new_producer_id(), "producer_epoch": 0}
+        except RayQueueError:  # No coordinator is active, and this error makes the client ask again.
+            return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": -1}
+
+
+def replica_nodes(state: ClusterState, partition: PartitionRecord, broker_ids: list[int]) -> list[int]:
+    """Returns the ids of the nodes that host a partition on the given brokers."""
+    return [node_id(broker_id, state.slot_of(partition, broker_id) or 0) for broker_id in broker_ids]
+
+
+def describe_topic(state: ClusterState, topic: Topic) -> Message:
+    """Returns the entry of a topic in a Metadata response."""
+    return {
+        "name": topic.name,
+        "topic_id": topic.topic_id,
+        "is_internal": topic.name in INTERNAL_TOPICS,
+        "partitions": [_describe_partition(state, partition) for partition in topic.partitions],
+    }
+
+
+def _describe_partition(state: ClusterState, partition: PartitionRecord) -> Message:
+    leader = _online_leader(state, partition)
+    offline = [broker_id for broker_id in partition.replicas if not state.is_online(partition, broker_id)]
+    return {
+        "error_code": 0 if leader else ErrorCode.LEADER_NOT_AVAILABLE,
+        "partition_index": partition.partition,
+        "leader_id": node_id(leader.broker_id, leader.slot) if leader else NO_NODE,
+        "leader_epoch": partition.leader_epoch,
+        "replica_nodes": replica_nodes(state, partition, partition.replicas),
+        "isr_nodes": replica_nodes(state, partition, partition.isr),
+        "offline_replicas": replica_nodes(state, partition, offline),
+    }
+
+
+def _online_leader(state: ClusterState, partition: PartitionRecord) -> ReplicaActorRecord | None:
+    return state.leader_actor(partition) if state.is_online(partition, partition.leader) else None
+
+
+def _describe_nodes(state: ClusterState) -> Message:
+    """Lists the unfenced nodes. Any of them accepts admin requests, so the first one is named as the controller."""
+    actors = [actor for key, actor in state.replica_actors.items() if key not in state.fenced_actors]
+    nodes = sorted(map(_describe_node, actors), key=lambda node: node["node_id"])
+    return {
+        "cluster_id": state.cluster_id,
+        "controller_id": nodes[0]["node_id"] if nodes else NO_NODE,
+        "brokers": nodes,
+    }
+
+
+def _describe_node(actor: ReplicaActorRecord) -> Message:
+    return {
+        "node_id": node_id(actor.broker_id, actor.slot),
+        "host": actor.host,
+        "port": actor.port,
+        "rack": f"broker-{actor.broker_id}",
+    }

@@ -1,0 +1,68 @@
+"""The lookup of the partitions that a Kafka request names."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from rayqueue.errors import FencedLeaderEpoch, NotLeaderOrFollower, UnknownLeaderEpoch, UnknownTopicOrPartition
+from rayqueue.format.schemas import deserialize_schema
+from rayqueue.protocol.kafka.apis import UnknownTopicId
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.kafka.json_records import JsonCodec
+from rayqueue.server.coordination.metadata import Topic
+from rayqueue.server.coordinator_client import MetadataLoader
+from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.replication.replica_manager import ReplicaManager
+
+
+def topic_key(entry: Message) -> str | bytes:
+    """Returns the topic of an entry in a request. It is a name in older versions, and a topic id in newer ones."""
+    return entry["topic_id"] if "topic_id" in entry else entry["name"] if "name" in entry else entry["topic"]
+
+
+class LocalPartitions:
+    """The partitions of one replica actor, as Kafka clients address them."""
+
+    def __init__(self, manager: ReplicaManager, metadata: MetadataLoader) -> None:
+        self.manager = manager
+        self.metadata = metadata
+
+    def leader(self, key: str | bytes, index: int, leader_epoch: int = NO_EPOCH) -> tuple[Topic, Partition]:
+        """Returns a partition that this process leads, and its topic.
+
+        Args:
+            key: The name or the id of the topic.
+            index: The number of the partition.
+            leader_epoch: The leader epoch that the client knows, or -1 (KIP-320).
+
+        Raises:
+            RayQueueError: The partition does not exist, has another leader, or has another leader epoch.
+        """
+        state = self.metadata.state
+        topic = state.topics.get(key) if isinstance(key, str) else state.topics_by_id.get(key)
+        if topic is None and isinstance(key, bytes):
+            raise UnknownTopicId(f"No topic has the id {key.hex()}.")
+        if topic is None or not 0 <= index < len(topic.partitions):
+            raise UnknownTopicOrPartition(
+                f"Partition {index} of topic {topic.name if topic else key!r} does not exist."
+            )
+        partition = self.manager.partitions.get((topic.topic_id, index))
+        if partition is None:
+            raise NotLeaderOrFollower(f"This node has no replica of partition {topic.name}-{index}.")
+        if leader_epoch > partition.leader_epoch:
+            raise UnknownLeaderEpoch(f"The leader of partition {partition} has not reached epoch {leader_epoch}.")
+        if 0 <= leader_epoch < partition.leader_epoch:
+            raise FencedLeaderEpoch(f"Leader epoch {leader_epoch} of partition {partition} has ended.")
+        if partition.leader is None:
+            raise partition.not_leader_error()
+        return topic, partition
+
+
+def json_codec(topic: Topic) -> JsonCodec:
+    """Returns the codec of a typed topic. Creating one can be slow, so this must not run on the event loop."""
+    return _json_codec(topic.schema, topic.key_column)
+
+
+@lru_cache(maxsize=256)
+def _json_codec(schema: bytes, key_column: str) -> JsonCodec:
+    return JsonCodec(deserialize_schema(schema), key_column)

@@ -1,0 +1,231 @@
+"""Kafka's Produce API. Each Kafka batch becomes one Arrow batch in the log, with the producer's id, epoch and sequence.
+
+The converted batches go through `ReplicaManager.append` like those of a native producer, including their validation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from dataclasses import dataclass
+from functools import partial
+
+import pyarrow as pa
+
+from rayqueue.errors import RayQueueError, RequestTimeout, from_code
+from rayqueue.format import ipc, small_batches
+from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
+from rayqueue.format.batches import int64_values, serialize_batch
+from rayqueue.format.schemas import timestamp_array
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.protocol.kafka import apis, records
+from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
+from rayqueue.protocol.kafka.records import KafkaBatch, KafkaColumns, KafkaRecords
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.server.coordination.metadata import Topic
+from rayqueue.server.kafka.partitions import LocalPartitions, json_codec, topic_key
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.replication.partition import NO_EPOCH, Partition
+
+# Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
+STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
+# The time and the memory for converting one request are limited, in units of uncompressed bytes.
+MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
+WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
+
+
+@dataclass(slots=True)
+class _Append:
+    """One batch on its way from the request to the log. `response` is the partition's entry in the response."""
+
+    topic: Topic
+    partition: Partition
+    source: KafkaBatch
+    response: Message
+
+
+# A batch that has been converted, with the arguments for `ReplicaManager.append`.
+_Converted = tuple[_Append, ProduceBatch, Buffer]
+
+
+class ProduceApi:
+    """Handles the produce requests of a replica actor."""
+
+    def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
+        self._partitions = partitions
+        self._context = partitions.manager.context
+        self._memory = server.actor.server.memory
+        server.register(apis.PRODUCE, self._produce, pipelined=True)
+
+    def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
+        """Starts appending the batches of a request, and returns its response."""
+        appends: list[_Append] = []
+        topics = request.body["topic_data"]
+        for topic in topics:
+            key, entries = topic_key(topic), topic.pop("partition_data")
+            topic["partition_responses"] = [self._accept(request, key, entry, appends) for entry in entries]
+        # The loop converts small requests itself. The size of compressed batches and of JSON does not bound their work.
+        is_simple = not any(append.topic.typed or append.source.codec != "none" for append in appends)
+        if is_simple and request.size <= SMALL_FRAME_BYTES:
+            return self._append(request, self._convert_all(appends))
+        request.connection.pause_reading()  # The next request must not overtake this one.
+        self._memory.charge(request.size)
+        return self._convert_on_pool(request, appends)
+
+    def _accept(self, request: KafkaRequest, key: str | bytes, entry: Message, appends: list[_Append]) -> Message:
+        """Adds the batch for one partition to `appends` unless it has already failed, and returns its response."""
+        response = {"index": entry["index"], "base_offset": -1}
+        try:
+            if request.body["acks"] not in (-1, 0, 1):
+                raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
+            batch = records.read_batch(entry["records"] or memoryview(b""))
+            topic, partition = self._partitions.leader(key, entry["index"])
+            appends.append(_Append(topic, partition, batch, response))
+        except RayQueueError as error:
+            _set_error(response, error)
+        return response
+
+    # Converting
+
+    async def _convert_on_pool(self, request: KafkaRequest, appends: list[_Append]) -> Message | None:
+        context = self._context
+        try:
+            converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
+            appending = self._append(request, converted)
+        finally:
+            self._memory.release(request.size)
+            request.connection.resume_reading()
+        return await appending
+
+    def _convert_all(self, appends: list[_Append]) -> list[_Converted]:
+        """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it.
+
+        Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error.
+        """
+        now_ms = int(self._context.wall_clock() * 1000)
+        batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
+        converted, work = [], 0
+        for append in appends:
+            if work >= MAX_WORK_BYTES:
+                _set_error(append.response, RequestTimeout("The request was too large for this batch. Send it again."))
+                continue
+            cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
+            try:
+                data = records.decompress(append.source, batch_limit)
+                parsed = _parse(append, data, now_ms)
+                cost = len(data) + WORK_BYTES_PER_ITEM * parsed.item_count
+                batch, message = _convert(append, parsed, len(data))
+                cost = max(cost, len(message), ipc.declared_decompressed_size(message))
+                converted.append((append, batch, message))
+            except RayQueueError as error:
+                _set_error(append.response, error)
+            work += cost
+        return converted
+
+    # Appending
+
+    def _append(self, request: KafkaRequest, converted: list[_Converted]) -> asyncio.Future[Message | None]:
+        future: asyncio.Future[Message | None] = self._context.loop.create_future()
+        if not converted:
+            _complete(request, future)
+            return future
+
+        def respond() -> None:
+            for (append, _, _), result in zip(converted, delayed.results, strict=True):
+                if result.error:
+                    _set_error(append.response, from_code(result.error, result.message))
+                    continue
+                log = append.partition.log
+                append.response["base_offset"] = result.base_offset
+                append.response["log_append_time"] = result.timestamp
+                append.response["log_start_offset"] = -1 if log is None else log.start_offset
+            _complete(request, future)
+
+        size = request.size + sum(len(data) for _, _, data in converted)
+        self._memory.charge(size)
+        delayed = self._partitions.manager.append(
+            [batch for _, batch, _ in converted],
+            [data for _, _, data in converted],
+            request.body["acks"],
+            request.body["timeout"],
+            partial(self._context.defer, self._context.responses, respond),
+            on_written=partial(self._memory.release, size),
+        )
+        return future
+
+
+def _parse(append: _Append, data: bytes, now_ms: int) -> KafkaRecords | KafkaColumns:
+    columns = None if append.topic.typed else records.read_columns(append.source, data)
+    return columns or records.read_records(append.source, data, now_ms)
+
+
+def _to_columns(append: _Append, parsed: KafkaRecords | KafkaColumns) -> list[pa.Array]:
+    """Returns the columns of the topic's log schema. The last one has the timestamps."""
+    if isinstance(parsed, KafkaColumns):
+        return list(parsed)
+    if not append.topic.typed:
+        return records.default_columns(parsed)
+    columns = json_codec(append.topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
+    return [*columns, timestamp_array(parsed.timestamps)]
+
+
+def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) -> tuple[ProduceBatch, Buffer]:
+    """Returns the description and the Arrow message of a batch whose uncompressed records have `size` bytes."""
+    topic, source, count = append.topic, append.source, append.source.record_count
+    codec = append.partition.config.compression_type
+    if codec == "producer":
+        codec = STORED_CODECS[source.codec]
+    message: Buffer
+    if (
+        isinstance(parsed, KafkaRecords)
+        and not topic.typed
+        and codec == "none"
+        and count <= small_batches.WRITE_RECORDS_MAX
+        and size <= small_batches.BYTES_MAX
+    ):
+        message, crc = small_batches.write_message(*parsed)
+        min_timestamp, max_timestamp = min(parsed.timestamps), max(parsed.timestamps)
+    else:
+        columns = _to_columns(append, parsed)
+        message = serialize_batch(pa.RecordBatch.from_arrays(columns, schema=append.partition.topic.schema), codec)
+        crc = ipc.wire_crc_of(message)
+        timestamps = int64_values(columns[-1])
+        min_timestamp, max_timestamp = int(timestamps.min()), int(timestamps.max())
+    batch = ProduceBatch(
+        topic_id=topic.topic_id,
+        partition=append.partition.index,
+        leader_epoch=NO_EPOCH,
+        producer_id=source.producer_id,
+        producer_epoch=source.producer_epoch,
+        base_sequence=source.base_sequence,
+        record_count=count,
+        min_timestamp=min_timestamp,
+        max_timestamp=max_timestamp,
+        attributes=COMPRESSION_CODES[codec],
+        crc=crc,
+        is_pipelined=source.producer_id != NO_PRODUCER,
+    )
+    return batch, message
+
+
+def _set_error(response: Message, error: RayQueueError) -> None:
+    response["error_code"], response["error_message"] = error_code(error.code), str(error)
+    if isinstance(error, InvalidJsonRecord):  # The client reports the error for this record (KIP-467).
+        response["record_errors"] = [{"batch_index": error.index, "batch_index_error_message": str(error)}]
+
+
+def _complete(request: KafkaRequest, future: asyncio.Future[Message | None]) -> None:
+    """Sets the response. With `acks=0` there is none, and an error closes the connection, as in Kafka."""
+    if future.cancelled():
+        return
+    topics = request.body["topic_data"]
+    if request.body["acks"] != 0:
+        future.set_result({"responses": topics})
+        return
+    errors = [one["error_message"] for topic in topics for one in topic["partition_responses"] if "error_code" in one]
+    if errors:
+        future.set_exception(RayQueueError(f"A produce request with acks=0 failed: {errors[0]}"))
+    else:
+        future.set_result(None)

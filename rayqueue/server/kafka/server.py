@@ -1,0 +1,301 @@
+"""The connections of Kafka clients: version negotiation, SASL, dispatching, and the order of responses.
+
+Kafka clients use the same listener as native ones. The API key of the first request shows which protocol a connection
+speaks. The frames have this layout, in which only flexible versions have tagged fields (KIP-482):
+
+    request      size i32 | API key i16 | API version i16 | correlation id i32 | client id | tagged fields | body
+    response     size i32 | correlation id i32 | tagged fields | body
+
+As in Kafka, a connection handles one request at a time, and a request that cannot be answered closes the connection.
+Only produce requests overlap. A Kafka connection always has the client principal, whichever token it presents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import struct
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE, SMALL_FRAME_BYTES
+from rayqueue.net.server import Principal, ServerConnection
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
+from rayqueue.protocol.kafka.codec import Message, Schema, load_schemas
+from rayqueue.server.process import ServerProcess
+
+log = logging.getLogger(__name__)
+
+SASL_MECHANISM = "PLAIN"
+# The maximum time for which a request waits while this process is starting.
+START_WAIT_S = 5.0
+# No flood of requests, on any number of connections, may delay the heartbeats by much more than this.
+MAX_ITERATION_S = 0.05
+# The limit for all requests except Produce. The assignments in a SyncGroup request are the largest legitimate ones.
+MAX_REQUEST_BYTES = 8 << 20
+
+_RESPONSE_HEADER = struct.Struct(">ii")
+_BEFORE_AUTHENTICATION = (apis.API_VERSIONS, apis.SASL_HANDSHAKE, apis.SASL_AUTHENTICATE)
+
+
+@dataclass(slots=True)
+class KafkaRequest:
+    """A decoded request.
+
+    Attributes:
+        size: The size of the request on the wire, in bytes.
+    """
+
+    version: int
+    body: Message
+    client_id: str
+    connection: ServerConnection
+    size: int
+
+    @property
+    def client_host(self) -> str:
+        """The client's IP address."""
+        peer = self.connection.transport.get_extra_info("peername")
+        return peer[0] if peer else ""
+
+
+# A handler returns the response, or None if the request gets none. An exception closes the connection.
+Handler = Callable[[KafkaRequest], Message | Awaitable[Message | None] | None]
+
+
+class _Route(NamedTuple):
+    """The handler of an API, and whether the connection's next request may start before it has finished."""
+
+    handler: Handler
+    pipelined: bool = False
+
+
+class KafkaServer:
+    """Accepts Kafka clients on the listener of an actor.
+
+    Attributes:
+        handlers: The handler for each API key.
+        schemas: The request and response schemas that have been loaded, by API key and version.
+    """
+
+    def __init__(self, actor: ServerProcess) -> None:
+        self.actor = actor
+        self.handlers: dict[int, _Route] = {}
+        self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
+        self._iteration_started_s: float | None = None
+        actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
+
+    def is_busy(self) -> bool:
+        """Returns whether this loop iteration has exceeded `MAX_ITERATION_S`, so that further requests must wait."""
+        if self._iteration_started_s is None:
+            self._iteration_started_s = time.monotonic()
+            self.actor.loop.call_soon(self._end_iteration)
+        return time.monotonic() - self._iteration_started_s > MAX_ITERATION_S
+
+    def _end_iteration(self) -> None:
+        self._iteration_started_s = None
+
+    def register(self, api: KafkaApi, handler: Handler, *, pipelined: bool = False) -> None:
+        """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines."""
+        assert api.key not in self.handlers, f"{api.name} is already registered."
+        self.handlers[api.key] = _Route(handler, pipelined)
+
+
+@dataclass(slots=True)
+class _PendingResponse:
+    """A request whose response has not been sent. `frame` is None until it is known, and empty if there is none."""
+
+    api: KafkaApi
+    correlation_id: int
+    schema: Schema
+    started_s: float
+    frame: bytes | bytearray | None = None
+    charged_bytes: int = 0
+
+
+class KafkaSession:
+    """The state of one Kafka connection."""
+
+    def __init__(self, server: KafkaServer, connection: ServerConnection) -> None:
+        self._server = server
+        self._actor = server.actor
+        self._connection = connection
+        self._pending: deque[_PendingResponse] = deque()
+        self._sasl_version: int | None = None  # The version of a SaslHandshake whose credentials have not arrived.
+        self._own_handlers = {
+            apis.API_VERSIONS.key: _Route(self._api_versions),
+            apis.SASL_HANDSHAKE.key: _Route(self._sasl_handshake),
+            apis.SASL_AUTHENTICATE.key: _Route(self._sasl_authenticate),
+        }
+        if not self._actor.server.requires_token:
+            connection.authenticated(Principal.CLIENT)
+
+    # Receiving
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        """Handles one frame.
+
+        Raises:
+            RayQueueError: The connection must be closed.
+        """
+        if self._sasl_version == 0:  # This version sends the credentials in a frame without a header.
+            self._authenticate(bytes(frame[SIZE.size :]))
+            self._connection.write([SIZE.pack(0)])
+            return
+        if len(frame) < REQUEST_HEADER_END:
+            raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
+        key, version, _, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        api = apis.SUPPORTED.get(key)
+        if api is None or not (api.min_version <= version <= api.max_version or api is apis.API_VERSIONS):
+            raise UnsupportedVersion(f"Version {version} of Kafka's API {key} is not supported.")
+        if self._connection.principal is Principal.NONE and api not in _BEFORE_AUTHENTICATION:
+            log.info("Rejected the Kafka client %r, which did not authenticate with SASL/PLAIN", self._connection)
+            raise AuthenticationError("The cluster requires SASL/PLAIN with its token as the password.")
+        if len(frame) > MAX_REQUEST_BYTES and api is not apis.PRODUCE:
+            raise ProtocolError(f"A {api.name} request has {len(frame)} bytes. The limit is {MAX_REQUEST_BYTES}.")
+        if not api.min_version <= version <= api.max_version:
+            version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
+        if copy:
+            frame = memoryview(frame.tobytes())
+        if (key, version) in self._server.schemas and self._actor.registered and not self._server.is_busy():
+            self._dispatch(api, version, frame)
+        else:
+            self._connection.pause_reading()
+            self._actor.spawn(self._dispatch_when_ready(api, version, frame))
+
+    async def _dispatch_when_ready(self, api: KafkaApi, version: int, frame: memoryview) -> None:
+        """Waits for what a request needs. Schemas are loaded on first use, so other clusters do not pay for them."""
+        actor = self._actor
+        try:
+            if (api.key, version) not in self._server.schemas:
+                self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
+            # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
+            if not await actor.wait_until_registered(START_WAIT_S):
+                raise BrokerNotAvailable("This process is starting.")
+            while self._server.is_busy():
+                await asyncio.sleep(0)
+            if not self._connection.closed:
+                self._dispatch(api, version, frame)
+        except Exception as error:
+            self._fail(api, error)
+        self._connection.resume_reading()
+
+    def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> None:
+        connection = self._connection
+        registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
+        if registered is None:
+            raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
+        handler, pipelined = registered
+        request_schema, response_schema = self._server.schemas[api.key, version]
+        _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        body_at = REQUEST_HEADER_END + max(0, name_length)
+        client_id = str(frame[REQUEST_HEADER_END:body_at][:MAX_CLIENT_ID_BYTES], "utf-8", "replace")
+        if client_id and not connection.client_id:
+            connection.client_id = repr(client_id)
+        body = request_schema.decode(frame, body_at, has_tagged_header=request_schema.flexible)
+
+        pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
+        self._pending.append(pending)
+        response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
+        if not inspect.isawaitable(response):
+            self._respond(pending, response)
+        elif pipelined:
+            connection.request_started()
+            self._finish_later(pending, response, connection.request_finished)
+        else:
+            connection.pause_reading()
+            self._finish_later(pending, response, connection.resume_reading)
+            if len(frame) > SMALL_FRAME_BYTES:  # The handler keeps the request while it waits.
+                self._actor.server.memory.charge(len(frame))
+                pending.charged_bytes = len(frame)
+
+    # Responding
+
+    def _finish_later(
+        self, pending: _PendingResponse, response: Awaitable[Message | None], on_done: Callable[[], None]
+    ) -> None:
+        def finish(task: asyncio.Future[Message | None]) -> None:
+            try:
+                if not task.cancelled():
+                    self._respond(pending, task.result())
+            except Exception as error:
+                self._fail(pending.api, error)
+            self._actor.server.memory.release(pending.charged_bytes)
+            on_done()
+
+        self._actor.server.track(response).add_done_callback(finish)
+
+    def _respond(self, pending: _PendingResponse, response: Message | None) -> None:
+        """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
+        if response is None:
+            pending.frame = b""
+        else:
+            # The header of an ApiVersions response never has tagged fields, so that any client can read it.
+            has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
+            frame = pending.schema.encode(response, bytearray(_RESPONSE_HEADER.size + has_tagged_fields))
+            _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
+            pending.frame = frame
+        while self._pending and (ready := self._pending[0].frame) is not None:
+            sent = self._pending.popleft()
+            self._connection.write([ready])
+            self._actor.server.kafka_request_durations[sent.api.name].observe(time.perf_counter() - sent.started_s)
+
+    def _fail(self, api: KafkaApi, error: Exception) -> None:
+        if isinstance(error, RayQueueError):
+            self._connection.frame_rejected(error)
+        else:
+            log.error("Failed to handle a %s request of %r", api.name, self._connection, exc_info=error)
+            self._connection.close()
+
+    # ApiVersions and SASL
+
+    def _api_versions(self, request: KafkaRequest) -> Message:
+        api = apis.API_VERSIONS
+        return {
+            "error_code": 0 if api.min_version <= request.version <= api.max_version else UnsupportedVersion.code,
+            "api_keys": [
+                # Old versions of librdkafka do not compress unless Produce version 0 is listed. Kafka 4 does the same.
+                {
+                    "api_key": key,
+                    "min_version": 0 if one is apis.PRODUCE else one.min_version,
+                    "max_version": one.max_version,
+                }
+                for key, one in sorted(apis.SUPPORTED.items())
+            ],
+        }
+
+    def _sasl_handshake(self, request: KafkaRequest) -> Message:
+        if request.body["mechanism"] != SASL_MECHANISM:
+            return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": [SASL_MECHANISM]}
+        self._sasl_version = request.version
+        return {"mechanisms": [SASL_MECHANISM]}
+
+    def _sasl_authenticate(self, request: KafkaRequest) -> Message:
+        if self._sasl_version is None:
+            raise ProtocolError("A SaslHandshake request must precede the SaslAuthenticate request.")
+        try:
+            self._authenticate(request.body["auth_bytes"])
+        except AuthenticationError as error:
+            self._actor.loop.call_soon(self._connection.frame_rejected, error)  # The response is sent first.
+            self._connection.pause_reading()
+            return {"error_code": error.code, "error_message": str(error)}
+        return {}
+
+    def _authenticate(self, credentials: bytes) -> None:
+        """Checks a message of the PLAIN mechanism (RFC 4616), whose last field is the password."""
+        self._sasl_version = None
+        fields = credentials.split(b"\0", 2)
+        try:
+            self._actor.server.authenticate(fields[2].decode(errors="replace") if len(fields) == 3 else "")
+        except AuthenticationError:
+            log.info("Rejected the Kafka client %r, which sent a wrong password", self._connection)
+            raise AuthenticationError(
+                "The password is wrong. Use any user name, and the token that `rayqueue start` printed as the password."
+            ) from None
+        self._connection.authenticated(Principal.CLIENT)

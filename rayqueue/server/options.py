@@ -1,0 +1,285 @@
+"""The options that actors are started with, and the reports that they return through Ray.
+
+Ray restarts an actor with its original options, so anything that can change later must come from the data directory.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.net.addresses import format_address
+from rayqueue.protocol.controller import MetadataResponse
+from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
+from rayqueue.server.coordination.placement import (
+    CONSOLE_PORT_OFFSET,
+    COORDINATOR_PORT_OFFSET,
+    DEFAULT_POOL_SIZE_MAX,
+    GROUPS_PORT_OFFSET,
+    REPLICA_PORT_OFFSET,
+)
+from rayqueue.server.raft.messages import Membership, Voter
+from rayqueue.server.raft.raft import QuorumStatus
+
+Address = tuple[str, int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ActorOptions:
+    """The options that all actors have.
+
+    Attributes:
+        name: The name of the cluster.
+        cluster_id: The id of the cluster. It is empty for the coordinator that creates the cluster.
+        config: The broker settings.
+        data_dir: The absolute path of the data directory on the actor's node.
+        listen_host: The address to listen on.
+        advertised_host: The host that other processes connect to.
+        token: The client token, or None if clients need no token.
+        member_token: The credential of the cluster's own processes. Clients must never see it.
+        node_id: The id of the Ray node.
+        log_file: The log file of the process, or "" if it shares a process with other actors.
+        log_level: The name of a `logging` level.
+        python_path: The directory that contains rayqueue, or "" if Ray's workers can import it without help.
+        workers_are_niced: Whether Ray gives its workers on this node a low CPU priority by default.
+        preferred_port: The port that broker 0 tries first if it has neither a configured nor a stored port, or 0.
+    """
+
+    name: str
+    cluster_id: str = ""
+    config: BrokerConfig
+    data_dir: str
+    listen_host: str
+    advertised_host: str
+    token: str | None = field(default=None, repr=False)
+    member_token: str = field(repr=False)
+    node_id: str = ""
+    log_file: str = ""
+    log_level: str = "INFO"
+    python_path: str = ""
+    workers_are_niced: bool = False
+    preferred_port: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class CoordinatorOptions(ActorOptions):
+    """The options of a coordinator.
+
+    Attributes:
+        coordinator_id: Its number within the cluster.
+        requested_data_dir: The data directory as the user gave it. Each node expands a leading `~` itself.
+        brokers: The number of brokers that `rayqueue.start` requested, or None.
+        node_selector: The Ray labels of the nodes for brokers. If it is empty, the stable nodes are used.
+        loopback: Whether the cluster is only reachable from its own machine.
+        peers: The addresses of the other coordinators, by id.
+    """
+
+    coordinator_id: int = 0
+    requested_data_dir: str = ""
+    brokers: int | None = None
+    node_selector: dict[str, str] = field(default_factory=dict)
+    loopback: bool = True
+    peers: dict[int, Address] = field(default_factory=dict)
+
+    @property
+    def directory(self) -> Path:
+        """The coordinator's own directory."""
+        return Path(self.data_dir, f"coordinator-{self.coordinator_id}")
+
+    @property
+    def port(self) -> int:
+        """The configured port, or 0."""
+        return self.config.port + COORDINATOR_PORT_OFFSET + self.coordinator_id if self.config.port else 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class BrokerOptions(ActorOptions):
+    """The options of a broker and of the other processes that it starts.
+
+    Attributes:
+        broker_id: The id of the broker.
+        zone: The availability zone of its node, or "".
+        coordinators: The addresses of the coordinators. Any of them may be active.
+        pool_size: The number of slots, each of which is served by one replica actor.
+        standbys: The number of additional replica actors that wait for a free slot.
+    """
+
+    broker_id: int
+    zone: str = ""
+    coordinators: tuple[Address, ...]
+    pool_size: int = 1
+    standbys: int = 0
+
+    @property
+    def directory(self) -> Path:
+        """The broker's own directory."""
+        return Path(self.data_dir, str(self.broker_id))
+
+    @property
+    def broker_lock(self) -> Path:
+        """The lock file of the broker."""
+        return self.directory / "lock"
+
+    @property
+    def groups_lock(self) -> Path:
+        """The lock file of the group coordinator."""
+        return self.directory / "locks" / "groups"
+
+    @property
+    def console_lock(self) -> Path:
+        """The lock file of the console."""
+        return self.directory / "locks" / "console"
+
+    def replica_lock(self, slot: int) -> Path:
+        """Returns the lock file of a slot."""
+        return self.directory / "locks" / f"replica-{slot}"
+
+    @property
+    def port(self) -> int:
+        """The configured port of the broker, or 0."""
+        return self.config.port + self.broker_id if self.config.port else 0
+
+    @property
+    def groups_port(self) -> int:
+        """The configured port of the group coordinator, or 0."""
+        return self.config.port + GROUPS_PORT_OFFSET + self.broker_id if self.config.port else 0
+
+    @property
+    def console_port(self) -> int:
+        """The configured port of the console, or 0."""
+        return self.config.console_port or (self.config.port + CONSOLE_PORT_OFFSET if self.config.port else 0)
+
+    def replica_port(self, slot: int) -> int:
+        """Returns the configured port of a slot, or 0."""
+        if not self.config.port:
+            return 0
+        # Brokers can have different pool sizes, so each broker reserves ports for the largest possible pool.
+        ports_per_broker = self.config.num_replica_actors or DEFAULT_POOL_SIZE_MAX
+        return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * ports_per_broker + slot
+
+
+class ProcessReport(msgspec.Struct):
+    """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
+
+    Attributes:
+        role: "coordinator", "broker", "replica", "groups" or "console".
+        state: "starting", "waiting", "running" or "failed".
+        problem: Why the actor is not running, or a problem that it has although it is running.
+        error: The code of the error that corresponds to `problem`, or 0.
+        quorum_role: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
+        slot: The slot that a replica actor serves, or -1.
+    """
+
+    role: str
+    pid: int
+    incarnation: str
+    state: str
+    problem: str = ""
+    error: int = 0
+    host: str = ""
+    port: int = 0
+    node_id: str = ""
+    directory: str = ""
+    log_file: str = ""
+    started_ms: int = 0
+    quorum_role: str = ""
+    slot: int = -1
+
+
+class PlacementReport(msgspec.Struct, frozen=True):
+    """The result of the placer's last round.
+
+    Attributes:
+        is_complete: Whether the placer has inspected all nodes. The other fields are empty until then.
+        nodes: The number of live Ray nodes.
+        brokers: The node of each broker that should be running, as text.
+        coordinators: The node of each coordinator that should be a voter, as text.
+        removing: The brokers whose removal is not complete. They still have replicas, a vote or processes.
+        problems: The reasons why nodes that the cluster needs cannot be used.
+    """
+
+    is_complete: bool = False
+    nodes: int = 0
+    brokers: dict[int, str] = {}
+    coordinators: dict[int, str] = {}
+    removing: set[int] = set()
+    problems: list[str] = []
+
+
+class MetadataReplica(msgspec.Struct, frozen=True):
+    """A summary of a coordinator's directory.
+
+    Attributes:
+        voter: Its identity in the quorum.
+        end: The epoch and the index of the last entry, or (-1, -1) if the log is unreadable.
+        membership: The newest membership in the log.
+    """
+
+    voter: Voter
+    end: tuple[int, int]
+    membership: Membership
+
+
+class ClusterOverview(msgspec.Struct):
+    """The active coordinator's view of the cluster.
+
+    Attributes:
+        bootstrap_servers: The addresses of the brokers.
+        options: The coordinator's options, without the member token.
+        metadata: All topics and their leaders.
+        brokers: The registered brokers, except those that have been replaced or removed.
+        replica_actors: The registered replica actors.
+        coordinators: The registered coordinators, except those that are retiring.
+        quorum: The state of the Raft quorum.
+        sessions: The incarnations of the brokers and replica actors that have a session.
+        missing: The actors that should be running but are not ready, by name, each with the reason.
+        placement: The placer's report.
+        console_broker: The broker whose node should run the console, or None if the console is disabled.
+        console_url: The URL at which that console has registered, or None if it has never done so.
+    """
+
+    bootstrap_servers: str
+    options: CoordinatorOptions
+    metadata: MetadataResponse
+    brokers: list[BrokerRecord]
+    replica_actors: list[ReplicaActorRecord]
+    coordinators: list[CoordinatorRecord]
+    quorum: QuorumStatus
+    sessions: set[str]
+    missing: dict[str, str]
+    placement: PlacementReport
+    console_broker: int | None = None
+    console_url: str | None = None
+
+
+def coordinator_name(cluster: str, coordinator_id: int) -> str:
+    """Returns the name of a coordinator's Ray actor."""
+    return f"{cluster}/coordinator-{coordinator_id}"
+
+
+def broker_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of a broker's Ray actor."""
+    return f"{cluster}/broker-{broker_id}"
+
+
+def replica_name(cluster: str, broker_id: int, number: int) -> str:
+    """Returns the name of a replica actor. `number` is its preferred slot. Standbys have higher numbers."""
+    return f"{broker_name(cluster, broker_id)}/replica-{number}"
+
+
+def group_coordinator_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of a group coordinator's Ray actor."""
+    return f"{broker_name(cluster, broker_id)}/groups"
+
+
+def console_name(cluster: str, broker_id: int) -> str:
+    """Returns the name of the console's Ray actor."""
+    return f"{broker_name(cluster, broker_id)}/console"
+
+
+def console_url(config: BrokerConfig, host: str, port: int) -> str:
+    """Returns the URL of a console that listens at an address."""
+    return f"{'https' if config.security_protocol == 'SSL' else 'http'}://{format_address(host, port)}"

@@ -1,0 +1,33 @@
+"""The interface through which request handlers use the process that runs them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol, TypeVar
+
+from rayqueue.net.connection import Connector
+from rayqueue.net.server import Server
+from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
+from rayqueue.server.options import BrokerOptions
+
+T = TypeVar("T")
+
+
+class ServerProcess(Protocol):
+    """A process that belongs to a broker. `rayqueue.actors.actor.BrokerActor` implements it and describes it."""
+
+    options: BrokerOptions
+    incarnation: str
+    registered: bool
+    loop: asyncio.AbstractEventLoop
+    server: Server
+    connector: Connector
+    metadata: MetadataLoader
+    coordinator: CoordinatorClient
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]: ...
+
+    def run_blocking(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]: ...
+
+    async def wait_until_registered(self, timeout_s: float) -> bool: ...

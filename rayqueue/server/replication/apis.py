@@ -1,0 +1,367 @@
+"""The handlers for the native RPCs of a replica actor. They correspond to Kafka's `KafkaApis`."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from time import perf_counter
+from typing import TypeVar
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue._internal.concurrency import STEP_SIZE, map_in_steps
+from rayqueue.errors import (
+    FencedLeaderEpoch,
+    NotEnoughReplicas,
+    OffsetOutOfRange,
+    ProtocolError,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+)
+from rayqueue.format.batches import Entries, decode, unpack_entries
+from rayqueue.net import framing
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.server import Principal, Server, ServerConnection
+from rayqueue.net.shared_memory import ServerMemory
+from rayqueue.protocol import replica as rpc
+from rayqueue.protocol.api import Empty, encode
+from rayqueue.protocol.metrics import BUCKETS_S
+from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
+from rayqueue.server.replication.partition import DelayedProduce
+from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.storage.log import Log
+
+Query = TypeVar("Query")
+Result = TypeVar("Result")
+TimestampLookup = Callable[[], tuple[int, int] | None]
+
+DELETE_RECORDS_TIMEOUT_S = 10.0
+MAX_SPLITS_PER_RESPONSE = 65_536
+# The client continues a search for written records that stops at one of these limits.
+MAX_SEARCHED_BATCHES = 1 << 20
+MAX_INTERVALS = 10_000
+
+
+class ProduceSession:
+    """The produce requests of one connection, which are answered in their order."""
+
+    def __init__(
+        self, manager: ReplicaManager, server: Server, connection: ServerConnection, shared_memory: ServerMemory | None
+    ) -> None:
+        self._shared_memory = shared_memory
+        self._manager = manager
+        self._server = server
+        self._connection = connection
+        self._is_member = connection.principal is Principal.MEMBER
+        self._in_flight: deque[tuple[int, DelayedProduce, float]] = deque()
+        self._durations = server.request_durations[rpc.PRODUCE.name]
+        self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
+
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+    ) -> None:
+        """Appends the batches of a request.
+
+        Raises:
+            ProtocolError: The request is malformed.
+        """
+        started_s = perf_counter()
+        if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
+            # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
+            buffers = self._shared_memory.copy_batches(request.batches, buffers)
+        if not buffers or len(buffers) != len(request.batches) or request.acks not in (-1, 0, 1):
+            raise ProtocolError(
+                "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
+            )
+        on_written, size = None, sum(map(len, buffers))
+        if size > SMALL_FRAME_BYTES:
+            self._server.memory.charge(size)
+            on_written = partial(self._server.memory.release, size)
+        connection.request_started()
+        delayed = self._manager.append(
+            request.batches,
+            buffers,
+            request.acks,
+            request.timeout_ms,
+            self._on_complete,
+            internal_topics_allowed=self._is_member,
+            on_written=on_written,
+        )
+        self._in_flight.append((correlation_id, delayed, started_s))
+
+    def _respond(self) -> None:
+        frames: list[Buffer] = []
+        while self._in_flight and not self._in_flight[0][1].remaining:
+            correlation_id, delayed, started_s = self._in_flight.popleft()
+            # This is `Histogram.observe`, without the cost of a call on the record path.
+            duration_s = perf_counter() - started_s
+            self._durations.counts[bisect_left(BUCKETS_S, duration_s)] += 1
+            self._durations.sum_s += duration_s
+            self._connection.request_finished()
+            if delayed.acks != 0:
+                header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
+                frames += framing.build_frame(header, encode(rpc.ProduceResponse(delayed.results)))
+        if frames:
+            self._connection.write([b"".join(frames)])
+
+
+class ReplicaApis:
+    """Registers the RPCs of a replica actor with its server.
+
+    Args:
+        manager: The partitions.
+        server: The listener.
+        data_directory: The response to `LOCATE_DATA`.
+    """
+
+    def __init__(self, manager: ReplicaManager, server: Server, data_directory: rpc.DataDirectory) -> None:
+        self._manager = manager
+        self._server = server
+        server.register_callback(rpc.PRODUCE, self._start_producing)
+        server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
+        server.register_callback(rpc.FETCH, self._start_fetching)
+        server.register_callback(rpc.REPLICATE, self._start_replicating)
+        server.register(rpc.LOCATE_DATA, lambda _: data_directory)
+        server.register(rpc.VERIFY_BATCH, self._verify_batch)
+        server.register(rpc.LIST_OFFSETS, self._list_offsets)
+        server.register(rpc.FIND_TIMESTAMPS, self._find_timestamps)
+        server.register(rpc.DELETE_RECORDS, self._delete_records)
+        server.register(rpc.DESCRIBE_LOGS, self._describe_logs)
+        server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
+        server.register(rpc.MEASURE, self._measure)
+        server.register(rpc.FIND_WRITTEN, self._find_written)
+
+    # The first request of a stream creates its session, which handles the further requests directly.
+
+    def _start_producing(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+    ) -> None:
+        session = ProduceSession(self._manager, self._server, connection, None)
+        connection.callbacks[rpc.PRODUCE.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
+
+    def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
+        if rpc.PRODUCE.key in connection.callbacks:
+            raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
+        if not connection.is_local:
+            connection.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
+            return
+        try:
+            memory = ServerMemory()
+        except OSError as error:
+            connection.fail(correlation_id, StorageError(f"Failed to create the shared memory: {error}"))
+            return
+        connection.on_close(memory.close)
+        connection.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection, memory).handle
+        connection.respond(correlation_id, memory.offer)
+
+    def _start_fetching(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]
+    ) -> None:
+        session = ConsumerSession(self._manager, connection, correlation_id)
+        connection.callbacks[rpc.FETCH.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
+
+    def _start_replicating(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ReplicateRequest, buffers: list[Buffer]
+    ) -> None:
+        if request.follower is None:
+            raise ProtocolError("The first replicate request must identify the follower.")
+        session = ReplicationSession(self._manager, connection, correlation_id, request.follower)
+        connection.callbacks[rpc.REPLICATE.key] = session.handle
+        session.handle(connection, correlation_id, request, buffers)
+
+    # Queries
+
+    async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
+        await self._manager.get_partition(request.topic_id, request.partition).verify(request.offset)
+        return Empty()
+
+    async def _list_offsets(self, request: rpc.ListOffsetsRequest) -> rpc.ListOffsetsResponse:
+        return rpc.ListOffsetsResponse(await _run_queries(request.queries, self._find_offset, rpc.OffsetResult))
+
+    async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
+        partition = self._manager.get_partition(query.topic_id, query.partition)
+        log, high_watermark = partition.leader_log(), partition.high_watermark
+        if query.leader_epoch > partition.leader_epoch:
+            raise FencedLeaderEpoch(f"The leader of partition {partition} has not seen epoch {query.leader_epoch}.")
+        if query.timestamp == rpc.EARLIEST_TIMESTAMP:
+            return rpc.OffsetResult(log.start_offset)
+        if query.timestamp == rpc.LATEST_TIMESTAMP:
+            return rpc.OffsetResult(high_watermark)
+        found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, high_watermark))
+        return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
+
+    async def _find_timestamps(self, request: rpc.FindTimestampsRequest) -> rpc.ListOffsetsResponse:
+        """Looks up the records in a few steps on the read pool, because monitoring asks about every partition.
+
+        An error is only reported. Unlike a consumer's read, it never makes the replica suspect.
+        """
+        context = self._manager.context
+        results: list[rpc.OffsetResult] = []
+        for start in range(0, len(request.queries), STEP_SIZE):
+            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + STEP_SIZE]]
+            running = context.loop.run_in_executor(context.read_pool, _find_timestamps, lookups)
+            if not (await asyncio.wait([running], timeout=context.config.log_io_timeout_ms / 1000))[0]:
+                running.cancel()
+                raise RequestTimeout("Failed to read the timestamps of the records within log.io.timeout.ms.")
+            results += running.result()
+        return rpc.ListOffsetsResponse(results)
+
+    def _timestamp_lookup(self, query: rpc.TimestampQuery) -> TimestampLookup | RayQueueError:
+        try:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+        except RayQueueError as error:
+            return error
+        if partition.leader is None or partition.log is None:
+            return partition.not_leader_error()
+        return partial(partition.log.timestamp_for_offset, query.offset, partition.high_watermark)
+
+    async def _delete_records(self, request: rpc.DeleteRecordsRequest) -> rpc.ListOffsetsResponse:
+        deadline_s = self._manager.context.loop.time() + DELETE_RECORDS_TIMEOUT_S
+
+        async def delete(query: rpc.DeleteRecordsQuery) -> rpc.OffsetResult:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s))
+
+        return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
+
+    def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
+        return rpc.DescribeLogsResponse(
+            [
+                rpc.LogDescription(
+                    *partition.key,
+                    partition.directory,
+                    log.size_bytes,
+                    log.segment_count,
+                    log.start_offset,
+                    log.end_offset,
+                    partition.high_watermark,
+                    partition.leader_epoch,
+                )
+                for partition in self._manager.partitions.values()
+                if (log := partition.log) is not None
+            ]
+        )
+
+    async def _describe_producers(self, request: rpc.DescribeProducersRequest) -> rpc.DescribeProducersResponse:
+        async def describe(query: rpc.ProducerQuery) -> rpc.ProducerResult:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            log = partition.leader_log()
+            next_sequence, end_offset = partition.producers.position(query.producer_id)
+            if end_offset > partition.high_watermark:
+                # The next leader may lack these records, so the caller must not skip them yet.
+                raise NotEnoughReplicas(
+                    f"Producer {query.producer_id} has uncommitted records in partition {partition}."
+                )
+            entry = partition.producers.entries.get(query.producer_id)
+            epoch = -1 if entry is None else entry.producer_epoch
+            return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset, producer_epoch=epoch)
+
+        return rpc.DescribeProducersResponse(await _run_queries(request.queries, describe, rpc.ProducerResult))
+
+    async def _measure(self, request: rpc.MeasureRequest) -> rpc.MeasureResponse:
+        splits = max(1, min(request.splits, MAX_SPLITS_PER_RESPONSE // max(1, len(request.queries))))
+
+        async def measure(query: rpc.MeasureQuery) -> rpc.MeasureResult:
+            return await self._search(query, query.start, partial(_measure_range, query, splits))
+
+        return rpc.MeasureResponse(await _run_queries(request.queries, measure, rpc.MeasureResult))
+
+    async def _find_written(self, request: rpc.FindWrittenRequest) -> rpc.FindWrittenResponse:
+        async def find(query: rpc.WrittenQuery) -> rpc.WrittenResult:
+            return await self._search(query, query.offset, partial(_find_producer_ranges, query))
+
+        return rpc.FindWrittenResponse(await _run_queries(request.queries, find, rpc.WrittenResult))
+
+    async def _search(
+        self, query: rpc.MeasureQuery | rpc.WrittenQuery, offset: int, search: Callable[[int, int, Log], Result]
+    ) -> Result:
+        """Runs `search` on the committed range from `offset` on, and repeats it if retention interferes."""
+        partition = self._manager.get_partition(query.topic_id, query.partition)
+        while True:
+            log = partition.leader_log()
+            start = max(offset, log.start_offset)
+            try:
+                return await partition.read_log(partial(search, start, partition.high_watermark))
+            except (OffsetOutOfRange, StorageError):
+                if log.start_offset <= start:
+                    raise
+
+
+async def _run_queries(
+    queries: Sequence[Query], run: Callable[[Query], Awaitable[Result]], result_type: Callable[..., Result]
+) -> list[Result]:
+    """Returns the result of each query. The error of one query does not affect the others."""
+
+    async def run_one(query: Query) -> Result:
+        try:
+            return await run(query)
+        except RayQueueError as error:
+            return result_type(error=error.code, message=str(error))
+
+    return await map_in_steps(run_one, queries)
+
+
+def _find_timestamps(lookups: list[TimestampLookup | RayQueueError]) -> list[rpc.OffsetResult]:
+    results = []
+    for lookup in lookups:
+        try:
+            if isinstance(lookup, RayQueueError):
+                raise lookup.with_traceback(None)
+            results.append(rpc.OffsetResult(*(lookup() or (-1, -1))))
+        except RayQueueError as error:
+            results.append(rpc.OffsetResult(error=error.code, message=str(error)))
+    return results
+
+
+def _measure_range(
+    query: rpc.MeasureQuery, splits: int, start: int, high_watermark: int, log: Log
+) -> rpc.MeasureResult:
+    end = min(query.end, high_watermark)
+    if start >= end:
+        return rpc.MeasureResult([start], [0], [0])
+    points = log.measure(start, end, splits)
+    return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, high_watermark))
+
+
+def _column_widths(log: Log, offset: int, high_watermark: int) -> list[float]:
+    """Returns the bytes per record of each column, in the first batch from `offset` on that has records."""
+    while (found := log.read(offset, 1, high_watermark)) is not None:
+        (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, log.schema.names)
+        if batch.num_rows:
+            return [column.nbytes / batch.num_rows for column in batch.columns]
+        offset = found.next_offset
+    return [0.0] * len(log.schema)
+
+
+def _find_producer_ranges(query: rpc.WrittenQuery, start: int, high_watermark: int, log: Log) -> rpc.WrittenResult:
+    intervals: list[tuple[int, int]] = []
+    searched = 0
+    for entries in log.entries_from(start):
+        if searched >= MAX_SEARCHED_BATCHES or len(intervals) >= MAX_INTERVALS:
+            return rpc.WrittenResult(intervals, int(entries["base_offset"][0]))
+        searched += len(entries)
+        for first, end in _adjacent_ranges(entries[entries["last_offset"] < high_watermark], query, start):
+            if intervals and intervals[-1][1] == first:
+                intervals[-1] = intervals[-1][0], end
+            else:
+                intervals.append((first, end))
+    return rpc.WrittenResult(intervals)
+
+
+def _adjacent_ranges(entries: Entries, query: rpc.WrittenQuery, start: int) -> list[tuple[int, int]]:
+    producer_ids = entries["producer_id"]
+    # A batch without records is a placeholder for batches that compaction has removed.
+    matching = entries[(producer_ids >= query.first) & (producer_ids <= query.last) & (entries["record_count"] > 0)]
+    if not len(matching):
+        return []
+    starts, ends = np.maximum(matching["base_offset"], start), matching["last_offset"] + 1
+    gaps = np.flatnonzero(starts[1:] != ends[:-1])
+    first, last = np.concatenate([[0], gaps + 1]), np.concatenate([gaps, [len(matching) - 1]])
+    return list(zip(starts[first].tolist(), ends[last].tolist(), strict=True))

@@ -1,0 +1,181 @@
+"""The services that all partitions of a replica actor share: deferred work, timers, thread pools and the throttle."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from rayqueue._internal.files import FileSystem
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.protocol.metrics import ReplicationCounters
+
+T = TypeVar("T")
+
+# A set of callbacks that keeps their order.
+Callbacks = dict[Callable[[], None], None]
+
+TICK_INTERVAL_S = 0.05
+WRITE_THREADS = 3
+READ_THREADS = 2
+VALIDATION_THREADS = 2
+CONVERSION_THREADS = 2
+CLEANER_NICENESS = 10
+
+
+class TokenBucket:
+    """Limits a rate of bytes.
+
+    Batches are not split, so a caller may take more than is available. The bucket must then refill first. Over any
+    period, the total exceeds the rate by at most one burst and one batch.
+    """
+
+    BURST_S = 0.2
+    MIN_DELAY_S = 0.02  # A caller that must wait does not wake up for every byte.
+
+    def __init__(self, bytes_per_s: int, clock: Callable[[], float]) -> None:
+        self.bytes_per_s = bytes_per_s
+        self._clock = clock
+        self._tokens = bytes_per_s * self.BURST_S
+        self._updated_s = clock()
+
+    def available(self) -> int:
+        """Returns the number of bytes that may be used now. It is 0 or negative if the caller must wait."""
+        now_s = self._clock()
+        refill = (now_s - self._updated_s) * self.bytes_per_s
+        self._tokens = min(self._tokens + refill, max(1.0, self.bytes_per_s * self.BURST_S))
+        self._updated_s = now_s
+        return int(self._tokens)
+
+    def take(self, size: int) -> None:
+        """Records that `size` bytes were used."""
+        self._tokens -= size
+
+    def delay_s(self) -> float:
+        """Returns the time until bytes are available again, or 0 if they are available now."""
+        available = self.available()
+        return 0.0 if available > 0 else -available / self.bytes_per_s + self.MIN_DELAY_S
+
+
+class ReplicaContext:
+    """What the partitions and sessions of one replica actor share. It must be created and used on the event loop.
+
+    Work that is triggered during a loop iteration is deferred to the end of it, and each callback runs once. This
+    gives one write per partition and one send per connection, however many requests arrived. The phases run in this
+    order, so followers and consumers are served before producers are acknowledged:
+
+    1. `writes` append the pending batches to the logs.
+    2. `sends` push batches and watermarks to followers and consumers, and acknowledgements to leaders.
+    3. `responses` answer producers.
+    4. `cleanups` do what no peer waits for, such as writing index entries.
+
+    Args:
+        broker_id: The broker of this process.
+        incarnation: The id of this process.
+        config: The cluster's settings.
+        files: The file system of the logs.
+        wall_clock: Returns the time since the epoch, in seconds.
+
+    Attributes:
+        throttle: The limit for replicas that a reassignment is adding, or None.
+        cached_bytes: The size of the recent batches that the partitions keep in memory.
+        counters: The metrics that all partitions share.
+    """
+
+    def __init__(
+        self,
+        broker_id: int,
+        incarnation: str,
+        config: BrokerConfig,
+        files: FileSystem,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.broker_id = broker_id
+        self.incarnation = incarnation
+        self.config = config
+        self.files = files
+        self.wall_clock = wall_clock
+        self.loop = asyncio.get_running_loop()
+        self.throttle: TokenBucket | None = None
+        self.cached_bytes = 0
+        self.counters = ReplicationCounters()
+        self.writes: Callbacks = {}
+        self.sends: Callbacks = {}
+        self.responses: Callbacks = {}
+        self.cleanups: Callbacks = {}
+        # Reads have their own threads, so that a queue of fsyncs does not delay consumers and followers.
+        self.write_pool = ThreadPoolExecutor(WRITE_THREADS, "log-writer")
+        self.read_pool = ThreadPoolExecutor(READ_THREADS, "log-reader")
+        # Validation has its own threads too, so that it never waits for a disk and never delays a read.
+        self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
+        # Converting the batches of Kafka producers is much slower, and must not delay the validation of native ones.
+        self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
+        self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
+        self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
+        self._deferred_work_scheduled = False
+        self._ticking: dict[Callable[[float], bool], None] = {}
+        self._tick_timer: asyncio.TimerHandle | None = None
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+
+    def defer(self, phase: Callbacks, callback: Callable[[], None]) -> None:
+        """Runs `callback` once at the end of this loop iteration, in the given phase."""
+        phase[callback] = None
+        if not self._deferred_work_scheduled:
+            self._deferred_work_scheduled = True
+            self.loop.call_soon(self._run_deferred_work)
+
+    def _run_deferred_work(self) -> None:
+        while phase := self.writes or self.sends or self.responses or self.cleanups:
+            callbacks = list(phase)
+            phase.clear()
+            for callback in callbacks:
+                callback()
+        self._deferred_work_scheduled = False
+
+    def tick(self, callback: Callable[[float], bool]) -> None:
+        """Calls `callback` with the loop's time every `TICK_INTERVAL_S` until it returns False.
+
+        One timer serves all deadlines. A request creates no timer, and an idle partition costs nothing.
+        """
+        self._ticking[callback] = None
+        if self._tick_timer is None:
+            self._tick_timer = self.loop.call_later(TICK_INTERVAL_S, self._run_ticks)
+
+    def _run_ticks(self) -> None:
+        callbacks, self._ticking, self._tick_timer = self._ticking, {}, None
+        now_s = self.loop.time()
+        for callback in callbacks:
+            if callback(now_s):
+                self.tick(callback)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Runs a background task. An exception in it goes to the loop's exception handler, which ends the process."""
+        task = self.loop.create_task(coroutine)
+        self._tasks[task] = None
+        task.add_done_callback(self._task_done)
+        return task
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        del self._tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.loop.call_exception_handler({"message": "A replication task failed", "exception": error})
+
+    def close(self) -> None:
+        """Cancels the background tasks and releases the threads."""
+        for task in list(self._tasks):
+            task.cancel()
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        for pool in (self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool):
+            pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _lower_thread_priority() -> None:
+    if sys.platform == "linux":  # Other systems have only one priority per process.
+        thread = threading.get_native_id()
+        os.setpriority(os.PRIO_PROCESS, thread, max(CLEANER_NICENESS, os.getpriority(os.PRIO_PROCESS, thread)))

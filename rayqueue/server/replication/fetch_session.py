@@ -1,0 +1,464 @@
+"""Streams partitions to consumers and followers.
+
+A session belongs to one connection and has any number of subscriptions. The server pushes batches while the reader has
+credit, which counts decompressed bytes. A subscription at the tail of the log is served from the partition's recent
+batches, at the end of the loop iteration that wrote or committed them. A subscription that is further behind is served
+from disk through the read pool. Nothing is queued for a reader that does not read, because the next response simply
+reflects the state of the partition at that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import Any, Generic, TypeVar
+
+from rayqueue.errors import FencedLeaderEpoch, OffsetOutOfRange, ProtocolError, RayQueueError
+from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.framing import Buffer
+from rayqueue.net.server import ServerConnection
+from rayqueue.protocol.replica import (
+    PING,
+    Divergence,
+    FetchPart,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    FollowerIdentity,
+    ReplicatePart,
+    ReplicatePartition,
+    ReplicateRequest,
+    ReplicateResponse,
+)
+from rayqueue.server.replication.context import TICK_INTERVAL_S
+from rayqueue.server.replication.isr import FollowerState
+from rayqueue.server.replication.partition import MAX_INLINE_BYTES, Partition
+from rayqueue.server.replication.replica_manager import ReplicaManager
+
+MAX_SUBSCRIPTIONS = 100_000
+MAX_PARTS_PER_RESPONSE = 1024
+SUBSCRIPTIONS_PER_STEP = 1_000  # A larger fetch request is applied over several iterations of the loop.
+
+
+class Subscription(ABC):
+    """The position of one reader in one partition.
+
+    Attributes:
+        offset: The next offset to send.
+        active: False once the subscription has ended.
+        from_disk: Batches that the read pool has returned and that have not been sent yet.
+        sent_state: The watermarks in the last part, so that a part without batches is sent only after a change.
+    """
+
+    def __init__(self, session: FetchSession[Any], subscription_id: int, partition: Partition, offset: int) -> None:
+        self.session = session
+        self.id = subscription_id
+        self.partition = partition
+        self.offset = offset
+        self.active = True
+        self.from_disk: LogSlice | None = None
+        self.sent_state: tuple[int, ...] = ()
+
+    def wake(self) -> None:
+        """Sends the new batches and watermarks at the end of this loop iteration."""
+        session = self.session
+        session.ready[self] = None
+        session.context.defer(session.context.sends, session.send)
+
+    def close(self, error: RayQueueError | None = None) -> None:
+        """Ends the subscription, and reports the error to the reader if there is one."""
+        if self.active:
+            self.active, self.from_disk = False, None
+            del self.session.subscriptions[self.id]
+            self.detach()
+            if error is not None:
+                self.session.send_final_part(self.error_part(error))
+
+    @abstractmethod
+    def limit(self) -> int:
+        """Returns the offset below which batches may be sent now.
+
+        Raises:
+            RayQueueError: The subscription cannot continue.
+        """
+
+    @abstractmethod
+    async def read(self, max_bytes: int) -> LogSlice | None:
+        """Reads the next batches from disk."""
+
+    @abstractmethod
+    def part(self, batches: LogSlice | None) -> Any:
+        """Returns the part for these batches. Without batches, returns None if the watermarks have not changed."""
+
+    @abstractmethod
+    def error_part(self, error: RayQueueError) -> Any:
+        """Returns the part that ends the subscription with an error."""
+
+    @abstractmethod
+    def detach(self) -> None:
+        """Stops the partition from waking this subscription."""
+
+
+S = TypeVar("S", bound=Subscription)
+
+
+class FetchSession(Generic[S]):
+    """The subscriptions and the credit of one connection.
+
+    Attributes:
+        ready: The subscriptions that may have something to send.
+        credit: The number of bytes that the session may still send.
+        last_request_s: The loop's time of the reader's last request.
+    """
+
+    def __init__(
+        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, response_type: type[Any]
+    ) -> None:
+        self.manager = manager
+        self.context = manager.context
+        self.subscriptions: dict[int, S] = {}
+        self.ready: dict[Subscription, None] = {}
+        self.last_request_s = self.context.loop.time()
+        self._connection = connection
+        self._correlation_id = correlation_id
+        self._response_type = response_type
+        self._max_bytes = self.context.config.fetch_max_bytes
+        self.credit = 0
+        self._final_parts: list[Any] = []
+        self._behind: dict[Subscription, None] = {}  # They wait for credit or for their turn to read from disk.
+        self._reading: Subscription | None = None
+        connection.on_close(self._close)
+
+    def add_credit(self, credit: int) -> None:
+        """Allows the session to send more bytes."""
+        if credit < 0:
+            raise ProtocolError(f"The credit must not be negative, but is {credit}.")
+        self.credit += credit
+        if self._behind:
+            self.context.defer(self.context.sends, self.send)
+
+    def check_new_id(self, subscription_id: int) -> None:
+        """Raises `ProtocolError` if the session cannot start a subscription with this id."""
+        if subscription_id in self.subscriptions:
+            raise ProtocolError(f"The subscription id {subscription_id} is already in use.")
+        if len(self.subscriptions) >= MAX_SUBSCRIPTIONS:
+            raise ProtocolError(f"A connection can have at most {MAX_SUBSCRIPTIONS} subscriptions.")
+
+    def remove(self, subscription_ids: list[int]) -> None:
+        """Ends subscriptions at the reader's request."""
+        for subscription_id in subscription_ids:
+            if subscription_id in self.subscriptions:
+                subscription = self.subscriptions[subscription_id]
+                subscription.close()
+                self.ready.pop(subscription, None)
+                self._behind.pop(subscription, None)
+
+    def send_final_part(self, part: Any) -> None:
+        """Queues a part that belongs to no active subscription."""
+        self._final_parts.append(part)
+        self.context.defer(self.context.sends, self.send)
+
+    def send(self) -> None:
+        """Sends one response with the changes of the ready subscriptions, and starts the next read from disk."""
+        connection = self._connection
+        if not connection.writable:
+            connection.on_drain(self._resume)
+            return
+        data_parts: list[Any] = []
+        other_parts: list[Any] = []
+        buffers: list[Buffer] = []
+        size = 0
+        while self.ready and size < self._max_bytes and len(data_parts) + len(other_parts) < MAX_PARTS_PER_RESPONSE:
+            subscription = next(iter(self.ready))
+            del self.ready[subscription]
+            if not subscription.active:
+                continue
+            try:
+                limit = subscription.limit()
+            except RayQueueError as error:
+                subscription.close(error)
+                continue
+            parts_before = len(data_parts)
+            while subscription.offset < limit and (batches := self._take_batches(subscription, limit)) is not None:
+                subscription.offset = batches.next_offset
+                self.credit -= batches.decompressed_size
+                size += batches.decompressed_size
+                data_parts.append(subscription.part(batches))
+                buffers.append(batches.data)
+                if size >= self._max_bytes:
+                    self.ready[subscription] = None
+                    break
+            if len(data_parts) == parts_before and (part := subscription.part(None)) is not None:
+                other_parts.append(part)
+        if self._final_parts:
+            other_parts += self._final_parts
+            self._final_parts = []
+        if data_parts or other_parts:
+            connection.respond(self._correlation_id, self._response_type(data_parts + other_parts), buffers)
+        if self.ready:
+            self.context.defer(self.context.sends, self.send)
+        if self._behind and self._reading is None and self.credit > 0:
+            self._reading = next(iter(self._behind))
+            del self._behind[self._reading]
+            self.context.spawn(self._read_from_disk(self._reading))
+
+    def _resume(self) -> None:
+        self.context.defer(self.context.sends, self.send)
+
+    def _take_batches(self, subscription: Subscription, limit: int) -> LogSlice | None:
+        """Returns the subscription's next batches if they are in memory. Otherwise queues it for a read from disk."""
+        batches, subscription.from_disk = subscription.from_disk, None
+        if batches is not None:
+            return batches
+        if subscription is self._reading:
+            return None
+        batches = subscription.partition.recent_batches.get(subscription.offset)
+        if batches is not None and batches.next_offset <= limit and self.credit > 0:
+            fits = batches.decompressed_size <= min(self.credit, self._max_bytes)
+            is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
+            if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled:
+                return batches
+        self._behind[subscription] = None
+        return None
+
+    def is_throttled(self, subscription: Any) -> bool:
+        """Returns whether the reassignment throttle applies to a subscription."""
+        return False
+
+    async def _read_from_disk(self, subscription: Subscription) -> None:
+        throttle = self.context.throttle if self.is_throttled(subscription) else None
+        max_bytes = min(self.credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
+        try:
+            if subscription.active and max_bytes > 0:
+                batches = await subscription.read(max_bytes)
+                subscription.from_disk = batches if subscription.active else None
+        except RayQueueError as error:
+            subscription.close(error)
+        self._reading = None
+        if subscription.from_disk is not None:
+            if throttle is not None:
+                throttle.take(len(subscription.from_disk.data))
+            subscription.wake()
+        elif subscription.active:
+            # The throttle is exhausted, or the batch at this offset is not wholly below the limit yet.
+            self.context.loop.call_later(TICK_INTERVAL_S, subscription.wake)
+        self._resume()
+
+    def _close(self) -> None:
+        self.remove(list(self.subscriptions))
+
+
+class ConsumerSubscription(Subscription):
+    """Sends committed batches.
+
+    A consumer that maps the segment files receives only small batches at the tail of the log, because reading those
+    from the files would take longer. It reads all other batches from the files, up to the high watermark of the latest
+    part without batches.
+    """
+
+    def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
+        super().__init__(session, request.subscription, partition, request.offset)
+        self.mapped = request.mapped
+        self._end = request.end
+
+    def limit(self) -> int:
+        partition, log = self.partition, self.partition.log
+        if log is None or (partition.leader is None and not self._follower_can_serve(log.end_offset)):
+            raise partition.not_leader_error()
+        if self.mapped:
+            if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small():
+                return partition.high_watermark
+            partition.write_index()  # The consumer finds the committed batches through the index file.
+            if self.offset < partition.high_watermark:
+                self.sent_state = ()  # The consumer needs a part without batches, even if the watermarks are the same.
+            self.offset = partition.high_watermark
+            return -1
+        if 0 <= self._end <= self.offset:
+            return -1
+        if not log.start_offset <= self.offset <= log.end_offset:
+            raise OffsetOutOfRange(
+                f"Offset {self.offset} is outside of partition {partition}, which has the offsets from "
+                f"{log.start_offset} up to {partition.high_watermark}."
+            )
+        return partition.high_watermark if self._end < 0 else min(partition.high_watermark, self._end)
+
+    def _tail_is_small(self) -> bool:
+        """Returns whether there are new committed batches that are in memory and can be sent immediately."""
+        offset, end = self.offset, self.partition.high_watermark
+        room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
+        while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
+            offset, room = batches.next_offset, room - batches.decompressed_size
+            if room <= 0:
+                return False
+        return self.offset < end == offset
+
+    def _follower_can_serve(self, log_end: int) -> bool:
+        # Only the leader knows whether an offset beyond the follower's log exists.
+        knows_offset = bool(self.sent_state) or self.offset <= log_end
+        return self.mapped and self.partition.is_in_sync_follower and knows_offset
+
+    async def read(self, max_bytes: int) -> LogSlice | None:
+        return await self.session.manager.read(self.partition, self.offset, max_bytes, self._end)
+
+    def part(self, batches: LogSlice | None) -> FetchPart | None:
+        partition, log = self.partition, self.partition.log
+        assert log is not None
+        state = partition.high_watermark, log.start_offset, partition.leader_epoch, log.generation
+        if batches is None and state == self.sent_state:
+            return None
+        self.sent_state = state
+        part = FetchPart(self.id, state[0], state[1], state[2])
+        if batches is not None:
+            part.entries, part.cost = batches.entries, batches.decompressed_size
+            traffic = partition.topic.traffic
+            traffic.records_out += batches.next_offset - batches.base_offset
+            traffic.bytes_out += len(batches.data)
+        elif self.mapped:
+            part.path, part.generation = partition.directory, state[3]
+        return part
+
+    def error_part(self, error: RayQueueError) -> FetchPart:
+        partition = self.partition
+        start = -1 if partition.log is None else partition.log.start_offset
+        return FetchPart(
+            self.id, partition.high_watermark, start, partition.leader_epoch, error=error.code, message=str(error)
+        )
+
+    def detach(self) -> None:
+        self.partition.remove_consumer(self)
+
+
+class ConsumerSession(FetchSession[ConsumerSubscription]):
+    """The fetch session of a consumer."""
+
+    def __init__(self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int) -> None:
+        super().__init__(manager, connection, correlation_id, FetchResponse)
+
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
+    ) -> None:
+        """Applies a request of the consumer."""
+        for reads in request.mapped_reads:
+            self.manager.count_mapped_reads(reads)
+        if len(request.add) > SUBSCRIPTIONS_PER_STEP or len(request.remove) > SUBSCRIPTIONS_PER_STEP:
+            connection.pause_reading()  # Later requests must not overtake this one.
+            self.context.spawn(self._handle_in_steps(request))
+            return
+        if not (request.add or request.remove or request.credit or request.mapped_reads):
+            self.send_final_part(FetchPart(PING, -1, -1, -1))
+        self.remove(request.remove)
+        for wanted in request.add:
+            try:
+                self._subscribe(wanted)
+            except RayQueueError as error:
+                self.send_final_part(FetchPart(wanted.subscription, -1, -1, -1, error=error.code, message=str(error)))
+        self.add_credit(request.credit)
+
+    async def _handle_in_steps(self, request: FetchRequest) -> None:
+        size = SUBSCRIPTIONS_PER_STEP
+        steps = [FetchRequest([], request.remove[at : at + size], 0) for at in range(0, len(request.remove), size)]
+        steps += [FetchRequest(request.add[at : at + size], [], 0) for at in range(0, len(request.add), size)]
+        steps[-1].credit = request.credit
+        for step in steps:
+            if self._connection.closed:
+                return
+            try:
+                self.handle(self._connection, self._correlation_id, step, [])
+            except RayQueueError as error:
+                self._connection.frame_rejected(error)
+            await asyncio.sleep(0)
+        self._connection.resume_reading()
+
+    def _subscribe(self, request: FetchPartition) -> None:
+        self.check_new_id(request.subscription)
+        partition = self.manager.get_partition(request.topic_id, request.partition)
+        if request.leader_epoch > partition.record.leader_epoch:
+            raise FencedLeaderEpoch(f"This replica of partition {partition} has not seen epoch {request.leader_epoch}.")
+        subscription = self.subscriptions[request.subscription] = ConsumerSubscription(self, partition, request)
+        partition.add_consumer(subscription)
+        subscription.wake()
+
+
+class ReplicaSubscription(Subscription):
+    """Sends every batch that the leader has written, because it is the followers' acknowledgements that commit it."""
+
+    def __init__(self, session: ReplicationSession, partition: Partition, request: ReplicatePartition) -> None:
+        super().__init__(session, request.subscription, partition, request.offset)
+        self.follower: FollowerState | None = None
+        self.has_consumers = False
+
+    @property
+    def last_request_s(self) -> float:
+        return self.session.last_request_s
+
+    def limit(self) -> int:
+        assert self.partition.log is not None, "The partition closes the subscription when its leadership ends."
+        return self.partition.log.end_offset
+
+    async def read(self, max_bytes: int) -> LogSlice | None:
+        return await self.session.manager.read(self.partition, self.offset, max_bytes, for_follower=True)
+
+    def part(self, batches: LogSlice | None) -> ReplicatePart | None:
+        log = self.partition.log
+        assert log is not None
+        state = self.partition.high_watermark, log.start_offset
+        if batches is None and state == self.sent_state:
+            return None
+        self.sent_state = state
+        part = ReplicatePart(self.id, state[0], state[1], log.tombstone_horizon)
+        if batches is not None:
+            part.entries, part.cost = batches.entries, batches.decompressed_size
+        return part
+
+    def error_part(self, error: RayQueueError) -> ReplicatePart:
+        return ReplicatePart(self.id, error=error.code, message=str(error))
+
+    def detach(self) -> None:
+        if self.follower is not None and self.follower.subscription is self:
+            self.follower.subscription = None
+
+
+class ReplicationSession(FetchSession[ReplicaSubscription]):
+    """The fetch session of another replica actor."""
+
+    def __init__(
+        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, identity: FollowerIdentity
+    ) -> None:
+        super().__init__(manager, connection, correlation_id, ReplicateResponse)
+        self._identity = identity
+
+    def handle(
+        self, connection: ServerConnection, correlation_id: int, request: ReplicateRequest, buffers: list[Buffer]
+    ) -> None:
+        """Applies a request of the follower."""
+        self.last_request_s = self.context.loop.time()
+        for ack in request.acks:
+            subscription = self.subscriptions.get(ack.subscription)
+            if subscription is not None and subscription.follower is not None:
+                subscription.has_consumers = ack.has_consumers
+                subscription.partition.record_follower_ack(subscription.follower, ack.end_offset, ack.start_offset)
+        for wanted in request.add:
+            try:
+                self._subscribe(wanted)
+            except RayQueueError as error:
+                self.send_final_part(ReplicatePart(wanted.subscription, error=error.code, message=str(error)))
+        if request.remove:
+            self.remove(request.remove)
+        self.add_credit(request.credit)
+
+    def _subscribe(self, request: ReplicatePartition) -> None:
+        self.check_new_id(request.subscription)
+        partition = self.manager.get_partition(request.topic_id, request.partition)
+        subscription = ReplicaSubscription(self, partition, request)
+        result = partition.add_follower(self._identity, request, subscription)
+        if isinstance(result, Divergence):
+            self.send_final_part(ReplicatePart(request.subscription, divergence=result))
+            return
+        subscription.follower = result
+        self.subscriptions[request.subscription] = subscription
+        subscription.wake()
+
+    def is_throttled(self, subscription: ReplicaSubscription) -> bool:
+        record, broker_id = subscription.partition.record, self._identity.broker_id
+        return broker_id in record.adding and broker_id not in record.isr

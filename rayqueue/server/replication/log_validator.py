@@ -1,0 +1,287 @@
+"""Validation of batches before they are appended to a log.
+
+Every consumer decodes what the leader accepts, so the leader treats a produced batch as hostile input. It first builds
+the metadata that it will store, and then lets Arrow validate the body against that metadata. Arrow never sees the
+producer's own metadata, which can make the same body mean something else. For example, Arrow's metadata version 4 can
+name a compression codec in its custom metadata.
+
+Extension types are opaque here, except that the leader checks tensors against their shapes. Ray's tensor types read
+the memory that the shape describes, regardless of the length of the stored list.
+
+Small batches from rayqueue's own producer skip Arrow, because `small_batches.check_message` recognizes them faster.
+
+Followers receive batches that a leader has validated, so they check only the CRCs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import google_crc32c
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RecordTooLarge, SchemaMismatch
+from rayqueue.format import ipc, small_batches
+from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
+from rayqueue.format.batches import int64_values
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, declared_type
+from rayqueue.protocol.replica import ProduceBatch
+
+_OFFSET_TYPES: dict[int, np.dtype[Any]] = {
+    pa.binary().id: np.dtype(np.int32),
+    pa.string().id: np.dtype(np.int32),
+    pa.large_binary().id: np.dtype(np.int64),
+    pa.large_string().id: np.dtype(np.int64),
+}
+# Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
+_MAX_VALUES_WITHOUT_BYTES = 1 << 16
+
+
+class ValidatedBatch(msgspec.Struct, gc=False):
+    """A produced batch that may be appended once it has a header.
+
+    Attributes:
+        decompressed_size: The size of the stored metadata and the decompressed body, in bytes.
+    """
+
+    template: tuple[bytes, bytes]
+    body: ipc.Bytes
+    body_crc: int
+    decompressed_size: int
+
+    def to_log_batch(self, header: BatchHeader) -> LogBatch:
+        """Returns the stored form of the batch, and sets `header.crc`."""
+        return LogBatch(header, ipc.build_metadata(self.template, header, self.body_crc), self.body)
+
+
+class LogValidator:
+    """Validates the produced batches of one topic. It is thread-safe.
+
+    Args:
+        schema: The topic's log schema.
+        key_column: The name of the key column, or "" if the topic has none.
+        max_batch_bytes: The maximum size of a batch after decompression.
+    """
+
+    def __init__(self, schema: pa.Schema, key_column: str, max_batch_bytes: int) -> None:
+        self._schema = schema
+        self._max_batch_bytes = max_batch_bytes
+        self._layout = _count_nodes_and_buffers(schema.types)
+        self._key = schema.get_field_index(key_column)
+        self._required = [index for index, field in enumerate(schema) if not field.nullable]
+        self._extensions = [column for column in map(declared_type, schema) if column.has_extension]
+        self._has_default_schema = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
+
+    def validate(self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int) -> ValidatedBatch:
+        """Checks a batch against the request that describes it and against the topic.
+
+        Args:
+            batch: The producer's description of the batch.
+            data: The IPC message. The result refers to it, so it must not change afterwards.
+            config: The topic's settings.
+            now_ms: The wall clock, in milliseconds since the epoch.
+
+        Raises:
+            CorruptRecord: The CRC does not match, or the message is malformed.
+            SchemaMismatch: The batch is not a valid record batch of the topic's schema.
+            InvalidRecord: A timestamp is too far in the future, or a record for a compacted topic has no key.
+            RecordTooLarge: A record or the decompressed batch is too large.
+            ProtocolError: The request does not describe the batch correctly.
+        """
+        view = memoryview(data).cast("B")
+        body_at = ipc.PREFIX_SIZE + int.from_bytes(view[4:8], "little")
+        metadata, body = bytes(view[:body_at]), view[body_at:]
+        body_crc = ipc.crc_of(body)
+        if google_crc32c.extend(body_crc, metadata) != batch.crc:
+            raise CorruptRecord("The batch does not match its CRC32C. It was corrupted in transit.")
+
+        size = len(body)
+        small = None
+        if self._has_default_schema and size <= config.max_message_bytes and size <= self._max_batch_bytes:
+            small = small_batches.check_message(metadata, body)
+        if small is not None:
+            template, null_keys, timestamps = small
+            rows, codec, null_keys = len(timestamps), "none", 0 if self._key else null_keys
+            low, high = min(timestamps), max(timestamps)
+        else:
+            message = ipc.split_message(pa.py_buffer(view))
+            if batch.attributes != COMPRESSION_CODES[message.codec]:
+                # This must precede decoding, because the attributes decide whether the event loop validates the batch.
+                raise _attributes_error(batch, message.codec)
+            self._check_layout(message)
+            size = self._check_sizes(message)
+            template, rows, codec = ipc.metadata_template(message), message.length, message.codec
+            records = self._decode(template, message.body)
+            if size > config.max_message_bytes:
+                _check_record_sizes(records, config.max_message_bytes)
+            null_keys = records.column(self._key).null_count if self._key >= 0 else 0
+            values = int64_values(records.column(records.num_columns - 1))
+            low, high = int(values.min()), int(values.max())
+
+        if rows != batch.record_count:
+            raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
+        if batch.attributes != COMPRESSION_CODES[codec]:
+            raise _attributes_error(batch, codec)
+        if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
+            raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
+        if low < 0 or high > MAX_TIMESTAMP_MS:
+            raise ProtocolError(f"Timestamps must be between 0 and {MAX_TIMESTAMP_MS} ms, not {low} to {high}.")
+        if low != batch.min_timestamp or high != batch.max_timestamp:
+            raise ProtocolError(f"The batch has timestamps from {low} to {high}, but the request declares others.")
+        if high - now_ms > config.message_timestamp_after_max_ms and config.message_timestamp_type == "CreateTime":
+            raise InvalidRecord(
+                f"The timestamp {high} is {high - now_ms} ms ahead of the broker's clock. Correct the timestamp, or "
+                f"raise the topic's message.timestamp.after.max.ms ({config.message_timestamp_after_max_ms})."
+            )
+        if null_keys and "compact" in config.cleanup_policy:
+            raise InvalidRecord(
+                f"{null_keys} of {rows} records have no key, but the topic is compacted "
+                f"(cleanup.policy={config.cleanup_policy}). Give every record a key."
+            )
+        return ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size)
+
+    def _check_layout(self, message: ipc.IpcMessage) -> None:
+        """Requires exactly the field nodes and buffers of the schema.
+
+        Arrow ignores additional ones, but compaction would mistake them for the offset column that it appends. The
+        check also makes the size of the stored metadata depend only on the schema, whose size is limited.
+        """
+        layout = len(message.nodes) // 16, len(message.buffers) // 16
+        if layout != self._layout:
+            raise SchemaMismatch(
+                f"The batch has {layout[0]} field nodes and {layout[1]} buffers, but the topic's schema requires "
+                f"{self._layout[0]} and {self._layout[1]}. Its columns are {', '.join(self._schema.names)}."
+            )
+
+    def _check_sizes(self, message: ipc.IpcMessage) -> int:
+        """Bounds the memory that decoding can take, and returns the size of the decompressed body."""
+        size = message.body.size
+        if message.length <= 0:
+            raise ProtocolError("The batch has no rows.")
+        if size % 8:
+            raise CorruptRecord(f"The body has {size} bytes, but Arrow requires a multiple of 8.")
+        # Buffers that share their bytes would multiply when a consumer converts or copies the columns.
+        buffers = memoryview(message.buffers).cast("q")
+        if min(buffers, default=0) < 0 or sum(buffers[1::2]) > size:
+            raise CorruptRecord("The buffers of the batch overlap or are outside its body.")
+        if message.codec != "none":
+            size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
+        if size > self._max_batch_bytes:
+            raise RecordTooLarge(
+                f"The batch has {size} bytes after decompression, which exceeds socket.request.max.bytes "
+                f"({self._max_batch_bytes})."
+            )
+        nodes = memoryview(message.nodes).cast("q")
+        if min(nodes, default=0) < 0:
+            raise CorruptRecord("A column of the batch has a negative length or null count.")
+        if max(nodes, default=0) > 8 * size + _MAX_VALUES_WITHOUT_BYTES:
+            raise RecordTooLarge(f"A column has {max(nodes)} values, which is too many for a batch of {size} bytes.")
+        return size
+
+    def _decode(self, template: tuple[bytes, bytes], body: pa.Buffer) -> pa.RecordBatch:
+        """Decodes and fully validates the message that would be stored."""
+        stored = _MessageFile((b"0" * ipc.VALUE_DIGITS).join(template), body)
+        try:
+            records = pa.ipc.read_record_batch(pa.ipc.read_message(pa.PythonFile(stored, "r")), self._schema)
+            records.validate(full=True)
+        except (pa.ArrowException, OSError) as error:
+            columns = ", ".join(self._schema.names)
+            raise SchemaMismatch(f"The batch is not a valid record batch with columns {columns}: {error}") from error
+        for index in self._required:
+            if records.column(index).null_count:
+                raise SchemaMismatch(f"The column {self._schema.field(index).name} has nulls but is not nullable.")
+        for column in self._extensions:
+            try:
+                column.check_tensors(records.column(column.field.name))
+            except (ValueError, pa.ArrowException) as error:
+                raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
+        return records
+
+
+def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:
+    return ProtocolError(f"The attributes {batch.attributes} do not match the batch's compression ({codec}).")
+
+
+def _count_nodes_and_buffers(types: list[pa.DataType]) -> tuple[int, int]:
+    """Returns the number of field nodes and of buffers in an IPC message with columns of these types.
+
+    The numbers are fixed, because a log schema has no dictionaries and no view types.
+    """
+    nodes, buffers, remaining = 0, 0, list(types)
+    while remaining:
+        kind = remaining.pop()
+        nodes += 1
+        buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
+        remaining += [kind.field(index).type for index in range(kind.num_fields)]
+    return nodes, buffers
+
+
+class _MessageFile:
+    """A file through which Arrow reads metadata and a body as one message, without a copy of the body."""
+
+    closed = False
+
+    def __init__(self, metadata: bytes, body: pa.Buffer) -> None:
+        self._metadata = metadata
+        self._body = body
+
+    def read(self, size: int) -> bytes | pa.Buffer:
+        if not self._metadata:
+            return self._body
+        part, self._metadata = self._metadata[:size], self._metadata[size:]
+        return part
+
+
+def _check_record_sizes(records: pa.RecordBatch, limit: int) -> None:
+    """Rejects a record above the limit. Binary and string columns count exactly, and others with their average."""
+    fixed, lengths = 0, []
+    for column in records.columns:
+        offset_type = _OFFSET_TYPES.get(column.type.id)
+        if offset_type is None:
+            fixed += column.nbytes // len(column)
+            continue
+        offsets = np.frombuffer(column.buffers()[1], offset_type, len(column) + 1)
+        if offsets[0] != offsets[-1]:
+            lengths.append(offsets[1:] - offsets[:-1])
+    # The sum of each column's longest value is a cheap upper bound, and it is almost always below the limit.
+    if fixed + sum(int(column_lengths.max()) for column_lengths in lengths) <= limit:
+        return
+    largest = fixed + int(np.sum(lengths, axis=0, dtype=np.int64).max())
+    if largest > limit:
+        raise RecordTooLarge(
+            f"A record has {largest} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "
+            "records, or raise the limit with 'rayqueue topic alter-config'."
+        )
+
+
+def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
+    """Splits the batches that a follower received, and checks their CRCs. The bodies share memory with `data`.
+
+    Args:
+        entries: The index entries.
+        data: The consecutive messages.
+
+    Raises:
+        CorruptRecord: An entry or a message is corrupt. For a message, `offset` is its base offset.
+        UnsupportedVersion: A batch has an unknown format version.
+    """
+    view = memoryview(data).cast("B")
+    batches, start = [], 0
+    for header, length, header_length in unpack_headers(entries):
+        metadata, body = bytes(view[start : start + header_length]), view[start + header_length : start + length]
+        start += length
+        if start > len(view) or not ipc.matches_crc(metadata, body, header.crc):
+            raise CorruptRecord(
+                f"The batch with offsets {header.base_offset} to {header.last_offset} does not match its CRC32C.",
+                offset=header.base_offset,
+            )
+        if not metadata.startswith(ipc.VERSION_DIGITS, ipc.VALUE_AT):
+            ipc.check_version(metadata, body)
+        batches.append(LogBatch(header, metadata, body))
+    if start != len(view):
+        raise CorruptRecord(f"The index entries describe {start} bytes, but {len(view)} bytes were received.")
+    return batches

@@ -1,0 +1,169 @@
+"""The recent batches of each idempotent producer, by which a partition detects duplicates and gaps.
+
+The design follows Kafka's `ProducerStateManager` (KIP-98, KIP-360).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced
+from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
+
+RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
+MAX_DEFERRED_BATCHES = 1_000
+
+
+class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
+    """Identifies a batch in the log, and holds what the response to a duplicate needs."""
+
+    producer_epoch: int
+    base_sequence: int
+    record_count: int
+    base_offset: int
+    last_offset: int
+    timestamp: int
+
+
+class ProducerStateEntry(msgspec.Struct, array_like=True):
+    """The state of one producer.
+
+    Attributes:
+        producer_epoch: The epoch of its last batch.
+        next_sequence: The sequence number that follows its last batch.
+        batches: At least its last `RETAINED_BATCHES` written batches, in the order of their offsets.
+        last_append_ms: The wall-clock time of its last batch, for expiration.
+    """
+
+    producer_epoch: int
+    next_sequence: int
+    batches: list[BatchMetadata]
+    last_append_ms: int
+
+
+_decode_snapshot = msgspec.msgpack.Decoder(dict[int, ProducerStateEntry]).decode
+
+
+class ProducerStateManager:
+    """The states of all producers of one partition.
+
+    Args:
+        snapshot: The result of `snapshot`, or empty for a partition without producers.
+
+    Raises:
+        CorruptRecord: The snapshot is not valid.
+    """
+
+    def __init__(self, snapshot: bytes = b"") -> None:
+        try:
+            self.entries: dict[int, ProducerStateEntry] = _decode_snapshot(snapshot) if snapshot else {}
+        except msgspec.DecodeError as error:
+            raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
+        self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
+
+    def check_first(self, producer_id: int, base_sequence: int) -> None:
+        """Keeps a batch of an unknown producer from overtaking one that has failed or has gone to another leader.
+
+        A sequence number above 0 can also mean that the producer has expired. A retry distinguishes the two cases,
+        because a Kafka client retries its oldest unacknowledged batch first. So such a batch is rejected once.
+
+        Raises:
+            NotLeaderOrFollower: The client must send the batch again. Every client retries after this error.
+        """
+        if base_sequence == 0 or (producer_id, base_sequence) in self._deferred:
+            # This batch can still fail, so the batches behind it must be rejected again.
+            self._deferred = [batch for batch in self._deferred if batch[0] != producer_id]
+            return
+        self._deferred = [*self._deferred[-MAX_DEFERRED_BATCHES:], (producer_id, base_sequence)]
+        raise NotLeaderOrFollower(f"The leader has no earlier batch of producer {producer_id}. Send the batch again.")
+
+    def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> BatchMetadata | None:
+        """Returns the original if a batch is a duplicate, or None if the batch may be appended.
+
+        Duplicates are checked before the epoch, because a producer raises its epoch after a timeout while an earlier
+        batch may still be retried.
+
+        Raises:
+            ProducerFenced: The producer has already written with a newer epoch.
+            OutOfOrderSequence: Earlier batches of the producer are missing.
+        """
+        entry = self.entries.get(producer_id)
+        if entry is None:
+            return None  # As in Kafka, a new or expired producer may start at any sequence number.
+        for batch in entry.batches[-RETAINED_BATCHES:]:
+            same_records = batch.base_sequence == base_sequence and batch.record_count == count
+            if same_records and batch.producer_epoch == producer_epoch:
+                return batch
+        if producer_epoch < entry.producer_epoch:
+            raise ProducerFenced(
+                f"Producer {producer_id} has epoch {producer_epoch}, but another instance has written with epoch "
+                f"{entry.producer_epoch}. Close this producer."
+            )
+        expected = 0 if producer_epoch > entry.producer_epoch else entry.next_sequence
+        if base_sequence != expected:
+            raise OutOfOrderSequence(
+                f"Producer {producer_id} with epoch {producer_epoch} sent sequence number {base_sequence}, but the "
+                f"partition expected {expected}."
+            )
+        return None
+
+    def append(self, header: BatchHeader, wall_ms: int, written_offset: int) -> None:
+        """Records a batch that has been assigned its offsets.
+
+        Args:
+            header: The header of the batch.
+            wall_ms: The current wall-clock time.
+            written_offset: The end of the log on disk. Batches from there on can still be undone by `truncate`, so
+                they do not displace older ones.
+        """
+        if header.producer_id == NO_PRODUCER:
+            return
+        entry = self.entries.get(header.producer_id)
+        if entry is None:
+            entry = self.entries[header.producer_id] = ProducerStateEntry(header.producer_epoch, 0, [], wall_ms)
+        batches = entry.batches
+        batches.append(
+            BatchMetadata(
+                header.producer_epoch,
+                header.base_sequence,
+                header.record_count,
+                header.base_offset,
+                header.last_offset,
+                header.max_timestamp,
+            )
+        )
+        while len(batches) > RETAINED_BATCHES and batches[RETAINED_BATCHES].last_offset < written_offset:
+            del batches[0]
+        entry.producer_epoch = header.producer_epoch
+        entry.next_sequence = (header.base_sequence + header.record_count) % SEQUENCE_MODULUS
+        entry.last_append_ms = wall_ms
+
+    def truncate(self, end_offset: int) -> None:
+        """Forgets the batches from `end_offset` on, and restores each producer from its remaining batches."""
+        for producer_id, entry in list(self.entries.items()):
+            entry.batches = [batch for batch in entry.batches if batch.last_offset < end_offset]
+            if not entry.batches:
+                del self.entries[producer_id]
+                continue
+            last = entry.batches[-1]
+            entry.producer_epoch = last.producer_epoch
+            entry.next_sequence = (last.base_sequence + last.record_count) % SEQUENCE_MODULUS
+
+    def position(self, producer_id: int) -> tuple[int, int]:
+        """Returns a producer's next sequence number and the offset after its last batch, or (0, 0) if it is unknown."""
+        entry = self.entries.get(producer_id)
+        return (0, 0) if entry is None else (entry.next_sequence, entry.batches[-1].last_offset + 1)
+
+    def expire(self, before_ms: int) -> None:
+        """Forgets the producers whose last batch was appended before a wall-clock time."""
+        for producer_id in [key for key, entry in self.entries.items() if entry.last_append_ms < before_ms]:
+            del self.entries[producer_id]
+
+    def snapshot(self, end_offset: int | None = None) -> bytes:
+        """Serializes the states. With `end_offset`, only the batches below that offset are included."""
+        snapshot = msgspec.msgpack.encode(self.entries)
+        if end_offset is None:
+            return snapshot
+        copy = ProducerStateManager(snapshot)
+        copy.truncate(end_offset)
+        return copy.snapshot()

@@ -1,0 +1,202 @@
+"""The follower's end of replication: one connection to each leader's process, shared by all of its partitions."""
+
+from __future__ import annotations
+
+import logging
+
+import pyarrow as pa
+
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, ProtocolError, RayQueueError, from_code
+from rayqueue.net.connection import ClientConnection, Connector
+from rayqueue.net.framing import Buffer
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.replica import (
+    REPLICATE,
+    VERIFY_BATCH,
+    FollowerIdentity,
+    ReplicaAck,
+    ReplicatePartition,
+    ReplicateRequest,
+    ReplicateResponse,
+    VerifyBatchRequest,
+)
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.log_validator import parse_log_batches
+from rayqueue.server.replication.partition import Partition
+
+logger = logging.getLogger(__name__)
+
+CONNECT_TIMEOUT_S = 3.0
+VERIFY_TIMEOUT_S = 15.0
+# The leader may send this many bytes ahead of what the follower has written.
+CREDIT_BYTES = 32 << 20
+
+
+class ReplicaFetcher:
+    """Replicates partitions from one leader over one connection. It is not reused after the connection has failed.
+
+    Everything that the partitions report during a loop iteration goes out in one request.
+
+    Attributes:
+        closed: Whether the connection has failed or is no longer needed.
+    """
+
+    def __init__(self, context: ReplicaContext, connector: Connector, leader: Endpoint, session_number: int) -> None:
+        self.closed = False
+        self._context = context
+        self._leader = leader
+        self._connection: ClientConnection | None = None
+        self._correlation_id = 0
+        self._partitions: dict[int, Partition] = {}  # By subscription id.
+        self._last_subscription = 0
+        identity = FollowerIdentity(context.broker_id, context.incarnation, session_number)
+        self._request = ReplicateRequest([], [], [], CREDIT_BYTES, identity)
+        self._acks: dict[int, ReplicaAck] = {}
+        context.spawn(self._connect(connector))
+
+    def subscribe(self, partition: Partition) -> int:
+        """Starts replicating a partition from the end of its log, and returns the id of the subscription."""
+        self._last_subscription += 1
+        self._partitions[self._last_subscription] = partition
+        self._request.add.append(
+            ReplicatePartition(
+                self._last_subscription, *partition.key, partition.leader_epoch, *partition.fetch_position()
+            )
+        )
+        self._context.defer(self._context.sends, self._send)
+        return self._last_subscription
+
+    def unsubscribe(self, subscription: int) -> None:
+        """Ends a subscription. Responses that are still on their way are dropped."""
+        del self._partitions[subscription]
+        self._acks.pop(subscription, None)
+        self._request.remove.append(subscription)
+        self._context.defer(self._context.sends, self._send)
+
+    def acknowledge(self, ack: ReplicaAck) -> None:
+        """Queues an acknowledgement. It replaces an unsent one of the same subscription."""
+        self._acks[ack.subscription] = ack
+        self._context.defer(self._context.sends, self._send)
+
+    async def _connect(self, connector: Connector) -> None:
+        leader = self._leader
+        try:
+            connection = await connector.connect(
+                leader.host,
+                leader.port,
+                CONNECT_TIMEOUT_S,
+                broker_id=leader.broker_id,
+                incarnation=leader.incarnation,
+                allocate=pa.allocate_buffer,
+            )
+            self._connection = connection
+            connection.on_close(lambda: self._fail(connection.error))
+            if self.closed:
+                connection.close()
+                return
+            request, self._request = self._request, ReplicateRequest([], [], [], 0)
+            self._correlation_id = connection.subscribe(REPLICATE, request, self._on_response)
+        except RayQueueError as error:
+            self._fail(error)
+
+    def _send(self) -> None:
+        connection, request = self._connection, self._request
+        if not self._partitions:
+            self.close()
+        if self.closed or connection is None:
+            return
+        if not connection.writable:
+            connection.on_drain(self._send)
+            return
+        if self._acks or request.credit or request.add or request.remove:
+            request.acks = list(self._acks.values())
+            self._acks.clear()
+            self._request = ReplicateRequest([], [], [], 0)
+            connection.send(REPLICATE, request, correlation_id=self._correlation_id)
+
+    def _on_response(self, response: ReplicateResponse, buffers: list[Buffer]) -> None:
+        for position, part in enumerate(response.parts):
+            self._request.credit += part.cost
+            partition = self._partitions.get(part.subscription)
+            if partition is None:
+                continue
+            if part.error:
+                partition.fetch_failed(from_code(part.error, part.message))
+            elif part.divergence is not None:
+                partition.truncate_to_leader(part.divergence)
+            elif not part.entries:
+                partition.append_as_follower(part, [])
+            elif position >= len(buffers):
+                raise ProtocolError("The leader sent index entries without their batches.")
+            else:
+                try:
+                    batches = parse_log_batches(part.entries, buffers[position])
+                except RayQueueError as error:
+                    self._reject_batches(partition, error)
+                else:
+                    partition.append_as_follower(part, batches)
+        if buffers and not self._acks:
+            self._context.defer(self._context.sends, self._send)  # Return the credit.
+
+    def _reject_batches(self, partition: Partition, error: RayQueueError) -> None:
+        """Retries later. The leader does not check CRCs when it reads, so it also gets a request to check its copy."""
+        if isinstance(error, CorruptRecord):
+            offset = partition.fetch_position()[0] if error.offset is None else error.offset
+            self._context.spawn(self._request_verification(partition, offset))
+        partition.fetch_failed(error)
+
+    async def _request_verification(self, partition: Partition, offset: int) -> None:
+        assert self._connection is not None
+        try:
+            await self._connection.call(VERIFY_BATCH, VerifyBatchRequest(*partition.key, offset), VERIFY_TIMEOUT_S)
+        except RayQueueError as error:
+            logger.debug("The leader of partition %s failed to verify offset %d: %s", partition, offset, error)
+
+    def _fail(self, error: RayQueueError) -> None:
+        self.close()
+        for partition in list(self._partitions.values()):
+            partition.fetch_failed(BrokerNotAvailable(str(error)))
+
+    def close(self) -> None:
+        """Closes the connection."""
+        self.closed = True
+        if self._connection is not None:
+            self._connection.close()
+
+
+class ReplicaFetcherManager:
+    """Assigns each following partition to the fetcher for its leader."""
+
+    def __init__(self, context: ReplicaContext, connector: Connector) -> None:
+        self._context = context
+        self._connector = connector
+        self._fetchers: dict[Endpoint, ReplicaFetcher] = {}
+        self._subscriptions: dict[Partition, tuple[ReplicaFetcher, int]] = {}
+        self._session_number = 0
+
+    def subscribe(self, partition: Partition, leader: Endpoint) -> None:
+        """Starts replicating from the end of the partition's log."""
+        fetcher = self._fetchers.get(leader)
+        if fetcher is None or fetcher.closed:
+            self._fetchers = {endpoint: other for endpoint, other in self._fetchers.items() if not other.closed}
+            self._session_number += 1
+            fetcher = ReplicaFetcher(self._context, self._connector, leader, self._session_number)
+            self._fetchers[leader] = fetcher
+        self._subscriptions[partition] = fetcher, fetcher.subscribe(partition)
+
+    def unsubscribe(self, partition: Partition) -> None:
+        """Stops replicating. Nothing more is delivered for the old subscription."""
+        if partition in self._subscriptions:
+            fetcher, subscription = self._subscriptions.pop(partition)
+            fetcher.unsubscribe(subscription)
+
+    def acknowledge(self, partition: Partition, end_offset: int) -> None:
+        """Reports the follower's progress to the leader."""
+        fetcher, subscription = self._subscriptions[partition]
+        assert partition.log is not None
+        fetcher.acknowledge(ReplicaAck(subscription, end_offset, partition.log.start_offset, bool(partition.consumers)))
+
+    def close(self) -> None:
+        """Closes all connections."""
+        for fetcher in self._fetchers.values():
+            fetcher.close()

@@ -1,0 +1,556 @@
+"""The partitions that one replica actor hosts.
+
+`ReplicaManager.append` and `ReplicaManager.read` know no wire format, so every protocol and the simulator can call
+them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import re
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import (
+    CorruptRecord,
+    InvalidTopic,
+    NotLeaderOrFollower,
+    RayQueueError,
+    RecordTooLarge,
+    StorageError,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.batch_header import COMPRESSION_MASK
+from rayqueue.format.ipc import declared_decompressed_size
+from rayqueue.format.schemas import deserialize_schema
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.connection import Connector
+from rayqueue.net.framing import Buffer
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.metrics import ReplicaMetrics
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, MappedReads, ProduceBatch
+from rayqueue.server.coordination.metadata import (
+    ClusterState,
+    ConfigRecord,
+    PartitionRecord,
+    Record,
+    RemoveTopicRecord,
+    ReplicaActorRecord,
+    Topic,
+)
+from rayqueue.server.replication.context import ReplicaContext, TokenBucket
+from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
+from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
+from rayqueue.server.replication.partition import Assignment, DelayedProduce, Partition, PendingBatch, TopicMetadata
+from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
+from rayqueue.server.storage.cleaner import LogCleaner, key_columns, needs_cleaning
+from rayqueue.server.storage.log import Log, delete_log, marker_path
+
+logger = logging.getLogger(__name__)
+
+# The loop validates this many bytes of a request itself, because a thread switch would cost more than the work. Larger
+# requests go to the validation pool. So do compressed batches, whose size does not show how much work they are.
+MAX_INLINE_VALIDATION_BYTES = 4 << 20
+
+PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
+CLEANER_RETRY_S = 60.0
+COUNTER_MODULUS = 1 << 62
+
+# A file name has at most 255 bytes, and a topic name can have 249.
+MAX_TOPIC_NAME_IN_PATH = 150
+_DIRECTORY_NAME = re.compile(r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine)?")
+
+
+def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
+    """Returns the directory of a replica. The topic id separates a recreated topic from the deleted one."""
+    name = f"{topic[:MAX_TOPIC_NAME_IN_PATH]}-{topic_id.hex()}-{partition}"
+    return os.path.join(broker_directory, "partitions", name)
+
+
+class ReplicaManager:
+    """Hosts the partitions of one slot of a broker. All methods must be called on the event loop.
+
+    A partition always maps to the same slot, and one process at a time holds a slot's lock. So no two processes ever
+    have the same log open.
+
+    Args:
+        context: The services of this process.
+        directory: The broker's directory.
+        slot: The number of this replica actor within its broker.
+        connector: Opens connections to other leaders.
+        call_controller: Sends a request to the active coordinator.
+        on_log_failure: Called when a write or an fsync has failed.
+
+    Attributes:
+        partitions: The hosted partitions, by topic id and partition number.
+        unclean_start: Whether bytes that the previous process did not flush may be lost. It must be set before the
+            first metadata is applied.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        directory: str,
+        slot: int,
+        connector: Connector,
+        call_controller: CallController,
+        on_log_failure: Callable[[], None],
+    ) -> None:
+        self.context = context
+        self.partitions: dict[PartitionKey, Partition] = {}
+        self.unclean_start = True
+        self._directory = directory
+        self._slot = slot
+        self._controller = ControllerChannel(context, slot, call_controller)
+        self._fetchers = ReplicaFetcherManager(context, connector)
+        self._on_log_failure = on_log_failure
+        self._topics: dict[bytes, TopicMetadata] = {}
+        self._started = False
+        self._stopping = False
+        self._opening: dict[asyncio.Task[None], None] = {}
+        self._when_opened: list[Callable[[], None]] = []
+        self._closing: dict[PartitionKey, asyncio.Task[bool]] = {}
+        self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed.
+        self._cleaning: asyncio.Task[None] | None = None
+        self._cleaner_retry_s: dict[Partition, float] = {}
+        self._cleaner_bucket = TokenBucket(context.config.log_cleaner_io_max_bytes_per_second, time.monotonic)
+        seed = random.Random(context.incarnation)
+        self._cleaner = LogCleaner(
+            context.config.log_cleaner_dedupe_buffer_size,
+            self._throttle_cleaner,
+            (seed.getrandbits(64), seed.getrandbits(64)),
+        )
+
+    def get_partition(self, topic_id: bytes, index: int) -> Partition:
+        """Returns a hosted partition.
+
+        Raises:
+            NotLeaderOrFollower: This process is starting or stopping.
+            UnknownTopicOrPartition: The partition is not assigned to this replica actor.
+        """
+        partition = self.partitions.get((topic_id, index))
+        if partition is not None:
+            return partition
+        if not self._started or self._stopping:
+            raise NotLeaderOrFollower("This replica actor is starting or stopping, and leads no partition.")
+        raise UnknownTopicOrPartition(
+            f"This replica actor does not host partition {index} of topic id {topic_id.hex()}. Refresh the metadata."
+        )
+
+    # The record path
+
+    def append(
+        self,
+        batches: Sequence[ProduceBatch],
+        data: Sequence[Buffer],
+        acks: int,
+        timeout_ms: int,
+        on_complete: Callable[[], None],
+        *,
+        internal_topics_allowed: bool = False,
+        on_written: Callable[[], None] | None = None,
+    ) -> DelayedProduce:
+        """Validates batches and appends them at the end of this loop iteration, in the order of the calls.
+
+        Args:
+            batches: The description of each batch. There must be at least one.
+            data: The Arrow IPC message of each batch.
+            acks: 0 or 1 to wait for the leader, or -1 to wait for all in-sync replicas.
+            timeout_ms: The time after which a batch that is not yet acknowledged fails with `RequestTimeout`.
+            on_complete: Called when every batch has a result. This can happen before `append` returns.
+            internal_topics_allowed: Whether the caller is a member of the cluster.
+            on_written: Called when `data` is no longer needed, which does not depend on followers.
+
+        Returns:
+            The request, which holds the results.
+        """
+        context = self.context
+        request = DelayedProduce(len(batches), acks, context.loop.time() + timeout_ms / 1000, on_complete)
+        wall_ms = int(context.wall_clock() * 1000)
+        inline_bytes = 0
+        deferred: list[tuple[Partition, PendingBatch, Buffer]] = []
+        for index, batch in enumerate(batches):
+            try:
+                partition = self.get_partition(batch.topic_id, batch.partition)
+                if partition.topic.name in INTERNAL_TOPICS and not internal_topics_allowed:
+                    raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
+                pending = PendingBatch(request, index, batch, None)
+                inline_bytes += len(data[index])
+                if inline_bytes > MAX_INLINE_VALIDATION_BYTES or batch.attributes & COMPRESSION_MASK:
+                    deferred.append((partition, pending, data[index]))
+                else:
+                    pending.validated = partition.topic.validator.validate(
+                        batch, data[index], partition.config, wall_ms
+                    )
+                    context.defer(context.writes, partition.write_pending)
+                partition.pending.append(pending)
+            except RayQueueError as error:
+                request.fail(index, error)
+        if deferred:
+            context.spawn(self._validate_on_pool(deferred, wall_ms, on_written))
+        elif on_written is not None:
+            context.defer(context.cleanups, on_written)
+        return request
+
+    async def _validate_on_pool(
+        self,
+        deferred: list[tuple[Partition, PendingBatch, Buffer]],
+        wall_ms: int,
+        on_written: Callable[[], None] | None,
+    ) -> None:
+        """Validates one batch after the other, so that the batches of other requests are validated in between."""
+        context = self.context
+        decompressed_bytes = 0
+
+        def validate(partition: Partition, pending: PendingBatch, data: Buffer) -> ValidatedBatch | RayQueueError:
+            nonlocal decompressed_bytes
+            try:
+                size = declared_decompressed_size(data)
+                if size and decompressed_bytes and decompressed_bytes + size > MAX_DECOMPRESSED_REQUEST_BYTES:
+                    raise RecordTooLarge(
+                        f"The compressed batches of the request exceed {MAX_DECOMPRESSED_REQUEST_BYTES} bytes after "
+                        "decompression. Send fewer batches in one request."
+                    )
+                decompressed_bytes += size  # A batch that turns out to be invalid has caused the same work.
+                return partition.topic.validator.validate(pending.batch, data, partition.config, wall_ms)
+            except RayQueueError as error:
+                return error.with_traceback(None)
+
+        for partition, pending, data in deferred:
+            pending.validated = await context.loop.run_in_executor(
+                context.validation_pool, validate, partition, pending, data
+            )
+            context.defer(context.writes, partition.write_pending)
+        if on_written is not None:
+            context.defer(context.cleanups, on_written)
+
+    async def read(
+        self, partition: Partition, offset: int, max_bytes: int, end: int = -1, *, for_follower: bool = False
+    ) -> LogSlice | None:
+        """Reads whole batches from the leader's log on the read pool, starting with the one that contains `offset`.
+
+        Args:
+            partition: The partition to read.
+            offset: The first offset that is wanted.
+            max_bytes: The limit for the decompressed size. The first batch is returned even if it is larger.
+            end: No batch that starts at or after this offset is returned. It is -1 for no limit.
+            for_follower: Whether to include batches that are not committed.
+
+        Returns:
+            The batches, or None if there are none yet.
+
+        Raises:
+            OffsetOutOfRange: The offset is outside the log.
+            CorruptRecord: The only copy of the log is corrupt at this offset.
+            NotLeaderOrFollower: This replica does not lead the partition.
+        """
+        high_watermark = partition.high_watermark
+
+        def read(log: Log) -> LogSlice | None:
+            if for_follower:
+                return log.read_for_follower(offset, max_bytes, log.end_offset)
+            if 0 <= end < high_watermark:
+                # If no batch ends below `end`, only the batch that contains `end` is returned.
+                return log.read(offset, max_bytes, end) or log.read(offset, 1, high_watermark)
+            return log.read(offset, max_bytes, high_watermark)
+
+        return await partition.read_log(read)
+
+    # Metadata
+
+    def apply_metadata(self, state: ClusterState, records: Sequence[Record], is_snapshot: bool) -> None:
+        """Opens, updates and deletes partitions according to the metadata.
+
+        Args:
+            state: The metadata, which already includes `records`.
+            records: The records since the previous call.
+            is_snapshot: Whether the state was replaced, so that `records` does not show what has changed.
+        """
+        if self._stopping or not self._is_registered(state):
+            return
+        self._update_throttle(state.reassignment_throttle)
+        configs: dict[bytes, TopicConfig] = {}
+        for key in self._all_keys(state) if is_snapshot or not self._started else self._changed_keys(state, records):
+            topic = state.topics_by_id.get(key[0])
+            record = topic.partitions[key[1]] if topic is not None else None
+            if topic is None or record is None:
+                self._topics.pop(key[0], None)
+                # Only an explicit deletion removes files. Metadata that merely lacks the topic may be outdated.
+                self._remove(key, UnknownTopicOrPartition("The topic was deleted."), delete=key[0] in state.deleted)
+            elif state.slot_of(record, self.context.broker_id) != self._slot:
+                is_reassigned = self.context.broker_id not in record.replicas
+                self._remove(key, NotLeaderOrFollower("The partition was reassigned."), delete=is_reassigned)
+            else:
+                if topic.topic_id not in configs:
+                    configs[topic.topic_id] = state.topic_config(topic)
+                self._host(topic, Assignment(record, _endpoints(state, record), configs[topic.topic_id]))
+        if not self._started:
+            self._started = True
+            self._delete_stray_logs(state)
+            self.context.spawn(self._run_periodic_tasks())
+
+    def _is_registered(self, state: ClusterState) -> bool:
+        """Returns whether the metadata names this process. Earlier leader epochs were meant for its predecessor."""
+        actor = state.replica_actors.get((self.context.broker_id, self._slot))
+        return actor is not None and actor.incarnation == self.context.incarnation
+
+    def when_opened(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` as soon as no assigned log is waiting for its recovery."""
+        if self._opening:
+            self._when_opened.append(callback)
+        else:
+            callback()
+
+    def _all_keys(self, state: ClusterState) -> list[PartitionKey]:
+        assigned = state.partitions_on(self.context.broker_id, self._slot)
+        return list({**self.partitions, **{(topic.topic_id, record.partition): None for topic, record in assigned}})
+
+    def _changed_keys(self, state: ClusterState, records: Sequence[Record]) -> list[PartitionKey]:
+        keys: dict[PartitionKey, None] = {}
+        topic_ids, broker_ids = set(), set()
+        for record in records:
+            if isinstance(record, PartitionRecord):
+                keys[record.topic_id, record.partition] = None
+            elif isinstance(record, (ConfigRecord, RemoveTopicRecord)):
+                topic_ids.add(record.topic_id)
+            elif isinstance(record, ReplicaActorRecord):
+                broker_ids.add(record.broker_id)
+        if topic_ids or broker_ids:
+            for key, partition in self.partitions.items():
+                if key[0] in topic_ids or broker_ids.intersection(partition.record.replicas):
+                    keys[key] = None
+        return list(keys)
+
+    def _update_throttle(self, bytes_per_s: int) -> None:
+        context = self.context
+        if bytes_per_s != (context.throttle.bytes_per_s if context.throttle else 0):
+            context.throttle = TokenBucket(bytes_per_s, context.loop.time) if bytes_per_s else None
+
+    def _host(self, topic: Topic, assignment: Assignment) -> None:
+        key = topic.topic_id, assignment.record.partition
+        if key in self.partitions:
+            self.partitions[key].update(assignment)
+            return
+        directory = partition_directory(self._directory, topic.name, *key)
+        self._undeleted.pop(key, None)
+        partition = self.partitions[key] = Partition(
+            self.context,
+            self._controller,
+            self._fetchers,
+            self._topic_metadata(topic),
+            directory,
+            assignment,
+            self._on_log_failure,
+        )
+        task = partition.open(self.unclean_start, self._closing.get(key))
+        self._opening[task] = None
+        task.add_done_callback(self._opened)
+
+    def _topic_metadata(self, topic: Topic) -> TopicMetadata:
+        if topic.topic_id not in self._topics:
+            schema = deserialize_schema(topic.schema)
+            columns = key_columns(schema, topic.typed, topic.key_column)
+            validator = LogValidator(
+                schema, columns.key if columns else "", self.context.config.socket_request_max_bytes
+            )
+            self._topics[topic.topic_id] = TopicMetadata(topic.name, topic.topic_id, schema, columns, validator)
+        return self._topics[topic.topic_id]
+
+    def _opened(self, task: asyncio.Task[None]) -> None:
+        del self._opening[task]
+        if not self._opening and not self._stopping:
+            callbacks, self._when_opened = self._when_opened, []
+            for callback in callbacks:
+                callback()
+
+    def _remove(self, key: PartitionKey, error: RayQueueError, delete: bool) -> None:
+        partition = self.partitions.pop(key, None)
+        if partition is not None:
+            self._cleaner_retry_s.pop(partition, None)
+            self._track_closing(key, partition.close(error, delete), partition.directory if delete else None)
+
+    def _track_closing(self, key: PartitionKey, task: asyncio.Task[bool], deleted_directory: str | None) -> None:
+        self._closing[key] = task
+        task.add_done_callback(partial(self._closed, key, deleted_directory))
+
+    def _closed(self, key: PartitionKey, deleted_directory: str | None, task: asyncio.Task[bool]) -> None:
+        if self._closing.get(key) is task:
+            del self._closing[key]
+            has_failed = not task.cancelled() and task.exception() is None and not task.result()
+            if has_failed and deleted_directory is not None and key not in self.partitions:
+                self._undeleted[key] = deleted_directory
+
+    def _start_deleting(self, key: PartitionKey, directory: str) -> None:
+        self._track_closing(key, self.context.spawn(self._delete_stray_log(directory)), directory)
+
+    def _delete_stray_logs(self, state: ClusterState) -> None:
+        """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
+        parent = os.path.join(self._directory, "partitions")
+        try:
+            markers = self.context.files.list_directory(os.path.dirname(marker_path(os.path.join(parent, "log"))))
+            names = {*(self.context.files.list_directory(parent) or []), *(markers or [])}
+        except OSError as error:
+            logger.warning("Failed to list the logs in %s: %s", parent, error)
+            return
+        for match in filter(None, map(_DIRECTORY_NAME.fullmatch, sorted(names))):
+            key = bytes.fromhex(match["topic_id"]), int(match["partition"])
+            if key not in self._closing and self._is_stray(state, key):
+                self._start_deleting(key, os.path.join(parent, match["log"]))
+
+    def _is_stray(self, state: ClusterState, key: PartitionKey) -> bool:
+        broker_id, topic = self.context.broker_id, state.topics_by_id.get(key[0])
+        if topic is None:
+            return key[0] in state.deleted and self._slot == 0
+        if key[1] >= len(topic.partitions):
+            return False
+        record = topic.partitions[key[1]]
+        return broker_id not in record.replicas and record.slot % state.brokers[broker_id].pool_size == self._slot
+
+    async def _delete_stray_log(self, directory: str) -> bool:
+        context = self.context
+        try:
+            await context.loop.run_in_executor(
+                context.write_pool, delete_log, context.files, directory, marker_path(directory)
+            )
+        except StorageError as error:
+            logger.warning("Failed to delete %s: %s", directory, error)
+            return False
+        logger.info("Deleted %s, whose partition was deleted or reassigned", directory)
+        return True
+
+    # Retention and compaction
+
+    async def _run_periodic_tasks(self) -> None:
+        context = self.context
+        while not self._stopping:
+            await asyncio.sleep(context.config.log_retention_check_interval_ms / 1000)
+            while self._undeleted and not self._stopping:
+                self._start_deleting(*self._undeleted.popitem())
+            partitions = list(self.partitions.values())
+            for start in range(0, len(partitions), PARTITIONS_PER_STEP):
+                step = partitions[start : start + PARTITIONS_PER_STEP]
+                for partition in step:
+                    partition.run_periodic_tasks()
+                wall_ms = int(context.wall_clock() * 1000)
+                for partition in await context.loop.run_in_executor(context.read_pool, _retention_due, step, wall_ms):
+                    partition.schedule_retention()
+            if self._cleaning is None or self._cleaning.done():
+                self._cleaning = context.spawn(self._clean_logs(partitions))
+
+    async def _clean_logs(self, partitions: list[Partition]) -> None:
+        context = self.context
+        for partition in partitions:
+            log, columns, wall_ms = partition.log, partition.topic.key_columns, int(context.wall_clock() * 1000)
+            if log is None or columns is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
+                continue
+            if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
+                continue
+            producer_ids = frozenset(partition.producers.entries)
+            clean = partial(
+                self._cleaner.clean,
+                log,
+                columns,
+                wall_ms,
+                partition.high_watermark,
+                producer_ids,
+                partition.tombstone_limit(),
+            )
+            try:
+                await context.loop.run_in_executor(context.cleaner_pool, clean)
+            except RayQueueError as error:
+                if partition.is_cleanable and partition.log is log:
+                    self._cleaner_retry_s[partition] = context.loop.time() + CLEANER_RETRY_S
+                    await self._cleaning_failed(partition, log, error)
+                elif log.failed:
+                    partition.handle_disk_error(log, "compact the log", error)
+            partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
+
+    async def _cleaning_failed(self, partition: Partition, log: Log, error: RayQueueError) -> None:
+        partition.handle_disk_error(log, "compact the log", error)
+        if isinstance(error, CorruptRecord) and error.offset is not None:
+            try:
+                await partition.verify(error.offset)
+            except RayQueueError as result:
+                logger.info("Checked partition %s after the failed compaction: %s", partition, result)
+
+    def _throttle_cleaner(self, size: int) -> None:
+        """Limits the cleaner to `log.cleaner.io.max.bytes.per.second`. This runs on the cleaner's thread."""
+        self._cleaner_bucket.take(size)
+        time.sleep(self._cleaner_bucket.delay_s())
+
+    # Status and shutdown
+
+    def problems(self) -> list[str]:
+        """Returns one description for each partition that has a problem. Any thread may call this method."""
+        partitions = list(self.partitions.values())
+        return [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
+
+    def count_mapped_reads(self, reads: MappedReads) -> None:
+        """Adds what a consumer has read from the files to the traffic of the topic, unless that has been deleted."""
+        if (topic := self._topics.get(reads.topic_id)) is not None:
+            # A client chooses these numbers, and must not be able to make the counters too large to encode.
+            topic.traffic.records_out = (topic.traffic.records_out + reads.records) % COUNTER_MODULUS
+            topic.traffic.bytes_out = (topic.traffic.bytes_out + reads.size) % COUNTER_MODULUS
+
+    async def metrics(self) -> ReplicaMetrics:
+        """Returns the counters, and describes the logs that this process leads according to the metadata."""
+        broker_id, logs, log_bytes = self.context.broker_id, [], 0
+        for number, (key, partition) in enumerate(list(self.partitions.items()), 1):
+            if not number % PARTITIONS_PER_STEP:
+                await asyncio.sleep(0)
+            if (log := partition.log) is not None:
+                size = log.size_bytes
+                log_bytes += size
+                if partition.record.leader == broker_id:
+                    offsets = log.start_offset, log.end_offset, partition.high_watermark
+                    logs.append(LogDescription(*key, "", size, log.segment_count, *offsets, partition.leader_epoch))
+        led = {description.topic_id for description in logs}
+        traffic = {
+            topic_id: topic.traffic
+            for topic_id, topic in self._topics.items()
+            if topic_id in led or topic.traffic.records_in or topic.traffic.records_out
+        }
+        return ReplicaMetrics(self.context.counters, traffic, logs, log_bytes)
+
+    async def close(self) -> bool:
+        """Stops serving and closes all logs. Returns whether every log was flushed, so that the next start is clean."""
+        self._stopping = True
+        error = NotLeaderOrFollower("The replica actor is shutting down.")
+        closing = [partition.close(error, delete=False) for partition in self.partitions.values()]
+        self.partitions.clear()
+        self._fetchers.close()
+        flushed = await asyncio.gather(*closing)
+        await asyncio.gather(*self._closing.values())
+        self.context.close()
+        return self._started and all(flushed)
+
+
+def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoint]:
+    endpoints = {}
+    for broker_id in record.replicas:
+        slot = state.slot_of(record, broker_id)
+        actor = None if slot is None else state.replica_actors.get((broker_id, slot))
+        if actor is not None:
+            endpoints[broker_id] = Endpoint(broker_id, actor.host, actor.port, actor.incarnation)
+    return endpoints
+
+
+def _retention_due(partitions: Iterable[Partition], wall_ms: int) -> list[Partition]:
+    """Returns the partitions that may have records to delete. This runs on the read pool and changes nothing."""
+    due = []
+    for partition in partitions:
+        log = partition.log
+        if log is None or log.failed or log.start_offset == log.end_offset:
+            continue
+        try:
+            if log.retention_offset(wall_ms, partition.high_watermark) > log.start_offset:
+                due.append(partition)
+        except RayQueueError:
+            due.append(partition)  # The partition repeats the check while it holds its lock, and handles the error.
+    return due

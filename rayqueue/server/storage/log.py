@@ -1,0 +1,1103 @@
+"""The log of one partition replica.
+
+Files
+-----
+::
+
+    <broker directory>/partitions/<topic>-<topic id>-<partition>/
+        00000000000000000000.arrow      data file of the segment with offsets 0 to 4180
+        00000000000000000000.index      its index
+        00000000000000004181.arrow      the active segment, to which batches are appended
+        00000000000000004181.index
+        00000000000000004181.snapshot   producer state below offset 4181: a CRC32C, then the caller's bytes
+        checkpoint                      one line of JSON (`Checkpoint`), then a line with its CRC32C
+    <broker directory>/markers/<topic>-<topic id>-<partition>
+                                        marker that distinguishes a lost log from one that was never written
+
+    .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`protocol.batch_header`)
+    +-----------------------------------+
+    | schema                            |        +---------------------------------------------+
+    +-----------------------------------+ <----- | offsets, position, length, header, own CRC  |
+    | batch: metadata (header, CRC)     |        +---------------------------------------------+
+    |        body (`protocol.ipc`)      |   +--- | ...                                         |
+    +-----------------------------------+ <-+    +---------------------------------------------+
+    | batch                             |
+    +-----------------------------------+
+    | end-of-stream marker              |   only after truncation or compaction
+    | truncated batches, ignored        |
+    +-----------------------------------+
+
+Invariants
+----------
+* Every segment has at least one batch, and every batch starts at the offset after the previous one.
+* The index is a cache. It is written after the data, and it is rebuilt if it is missing or corrupt.
+* Consumers map data files, so a data file never loses bytes that were published. Index files are never mapped.
+* The checkpoint is durable before segments are deleted or truncated. Any other missing record is therefore a loss.
+* A failed fsync is never retried, because the kernel may have dropped the data. The log fails permanently instead.
+
+Threads
+-------
+The event loop calls `append`, `write_index` and `roll_if_due`. Reads run on any thread and take no lock. All other
+methods can block, and run on the disk pool. The caller must not append during `truncate`, `reset`, `close` or `abort`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import logging
+import os
+import threading
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, storage_errors
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
+from rayqueue.format import checkpoint as checkpoints
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import ENTRY_FIELDS, NO_TIMESTAMP, SPARSE_BATCH, pack_entry, unpack_headers
+from rayqueue.format.batches import (
+    Entries,
+    Offsets,
+    check_crc,
+    decode,
+    gap_batch,
+    int64_values,
+    is_gap,
+    sparse_schema,
+    unpack_entries,
+)
+from rayqueue.format.checkpoint import ANY_OFFSET, Checkpoint, marker_path
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.segment import (
+    CorruptIndex,
+    InvalidMessage,
+    LogSlice,
+    Segment,
+    SegmentWriter,
+    SplitPoints,
+    schema_message,
+)
+from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
+
+__all__ = [
+    "DELETED_SUFFIX",
+    "QUARANTINE_SUFFIX",
+    "Log",
+    "LogBatch",
+    "LogSlice",
+    "SplitPoints",
+    "delete_log",
+    "delete_quarantine",
+    "marker_path",
+    "quarantine",
+]
+
+QUARANTINE_SUFFIX = ".quarantine"
+DELETED_SUFFIX = ".deleted"
+
+# A flush also writes a checkpoint after this many bytes, which bounds the work of recovery.
+CHECKPOINT_INTERVAL_BYTES = 64 << 20
+# Retention deletes whole segments, so a segment is rolled when it holds this fraction of a size or record limit.
+_SEGMENTS_PER_RETENTION_LIMIT = 4
+_MAX_BUFFERED_INDEX_BYTES = 64 * 1024
+_MEASURE_MAX_ENTRIES = 16_384
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class Log:
+    """An open log. Use `Log.open` to create one.
+
+    Attributes:
+        start_offset: The first offset that can be read.
+        end_offset: The offset of the next record.
+        flushed_offset: All records below this offset are durable.
+        high_watermark: Assigned by the owner and saved with each checkpoint. It is -1 if it is unknown.
+        generation: Changes when the log is truncated, after which offsets can refer to other records.
+        leader_epochs: The (epoch, first offset) pairs in ascending order. The list is replaced and never modified.
+        compacted_offset: The log has been compacted below this offset.
+        tombstone_horizon: One more than the highest offset of a tombstone that compaction has removed.
+        corrupt_offset: The offset that `mark_corrupt` recorded, or None if the log is healthy.
+        failed: A write or an fsync has failed, so the content of the files is unknown. All operations raise.
+        closed: `close` or `abort` was called.
+        rolled: Set when a segment is closed. The owner clears it, flushes the log and writes a producer snapshot.
+        has_buffered_index: Whether `write_index` may have anything to write.
+        config: The topic's settings. The owner can assign new ones.
+        segments: The segments in offset order. The tuple is replaced as a whole.
+        active_segment: The last segment if it can be appended to. Otherwise the next append creates a segment.
+        lock: Held by every blocking operation that changes files. The event loop never takes it.
+    """
+
+    def __init__(
+        self,
+        files: FileSystem,
+        directory: str,
+        schema: pa.Schema,
+        config: TopicConfig,
+        marker: str,
+        recovered: RecoveredLog,
+    ) -> None:
+        checkpoint = recovered.checkpoint or Checkpoint()
+        self.files = files
+        self.directory = directory
+        self.schema = schema
+        self.config = config
+        self.segments = tuple(recovered.segments)
+        self.active_segment = self.segments[-1] if recovered.appendable else None
+        self.start_offset = checkpoint.log_start_offset
+        self.end_offset = self.segments[-1].next_offset if self.segments else self.start_offset
+        self.flushed_offset = max(checkpoint.recovery_point, self.start_offset)
+        self.high_watermark = checkpoint.high_watermark
+        self.generation = checkpoint.generation
+        self.leader_epochs = recovered.leader_epochs
+        self.compacted_offset = checkpoint.compacted_offset
+        self.tombstone_horizon = checkpoint.tombstone_horizon
+        self.corrupt_offset = checkpoint.corrupt_offset
+        self.failed = self.closed = self.rolled = self.has_buffered_index = False
+        self.lock = threading.RLock()
+        # Protects the active segment and the list of segments. Only the event loop holds it during I/O.
+        self._append_lock = threading.Lock()
+        self._marker = marker
+        self._marker_confirmed = bool(files.size(marker))
+        self._checkpoint = recovered.checkpoint
+        self._bytes_since_checkpoint = 0
+        self._end_offset_at_last_check = -1
+        self._failure = ""
+        # Odd while files are being replaced or deleted. Readers compare it before and after they read.
+        self._files_version = 0
+
+    @classmethod
+    def open(
+        cls, files: FileSystem, directory: str, schema: pa.Schema, config: TopicConfig, marker: str, unclean: bool
+    ) -> Log:
+        """Recovers the log in a directory. The directory of a new log is created by the first append.
+
+        Args:
+            files: The file system.
+            directory: The log's directory.
+            schema: The topic's log schema.
+            config: The topic's settings.
+            marker: The path of the log's marker. See `marker_path`.
+            unclean: Whether unsynced data may have been lost since this log was last opened successfully. Otherwise
+                everything that was written must be present.
+
+        Raises:
+            CorruptLog: Files are corrupt or missing. Nothing was changed.
+            UnsupportedVersion: A newer release wrote the log. Nothing was changed.
+            StorageError: The files cannot be read or written, for example because the disk is full.
+        """
+        try:
+            return cls(files, directory, schema, config, marker, recover(files, directory, schema, marker, unclean))
+        except OSError as error:
+            raise StorageError(f"Failed to open the log in {directory}: {error}") from error
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the segments, without their indexes."""
+        return sum(segment.size for segment in self.segments)
+
+    @property
+    def segment_count(self) -> int:
+        return len(self.segments)
+
+    # Errors
+
+    def check_open(self) -> None:
+        """Raises StorageError if the log has failed or is closed."""
+        if self.failed:
+            raise StorageError(self._failure)
+        if self.closed:
+            raise StorageError(f"The log in {self.directory} is closed.")
+
+    def _fail(self, error: OSError) -> StorageError:
+        """Takes the log offline after an error that leaves the content of its files unknown."""
+        self._failure = f"The log in {self.directory} is offline after a disk error: {error}. Check the disk."
+        self.failed = True
+        logger.error("%s", self._failure)
+        return StorageError(self._failure)
+
+    def _write_error(self, error: OSError) -> StorageError:
+        """Returns the exception for a write that changed nothing. Only a lack of resources leaves the log usable."""
+        if error.errno not in RESOURCE_ERRORS:
+            return self._fail(error)
+        out_of_files = error.errno in (errno.EMFILE, errno.ENFILE)
+        advice = "Raise the limit of open files (ulimit -n)" if out_of_files else "Free space or lower the retention"
+        return StorageError(f"Failed to write to {self.directory}: {error.strerror}. {advice}.")
+
+    # Appending
+
+    def append(self, batches: Sequence[LogBatch], now_ms: int) -> bytes:
+        """Appends all batches or none. They are durable after the next `flush`.
+
+        Args:
+            batches: Consecutive batches. The first one starts at `end_offset`.
+            now_ms: The wall clock, in milliseconds since the epoch.
+
+        Returns:
+            The index entries of the batches, or b"" if they were written to several segments.
+
+        Raises:
+            StorageError: If `failed` is not set, the disk is full and nothing was appended.
+            OffsetOutOfRange: The batches do not continue the log.
+            CorruptRecord: The length of a message is not a multiple of 8.
+        """
+        if self.failed or self.closed:
+            self.check_open()
+        if not batches:
+            return b""
+        with self._append_lock:
+            segment, offset, epochs = self.active_segment, self.end_offset, self.leader_epochs
+            if segment is not None and now_ms - segment.created_ms >= self.config.segment_ms:
+                segment = None
+            position = 0 if segment is None else segment.size
+            pieces: list[Piece] = []
+            entries = b""
+            # For each segment: the segment, the data, the index entries, the new size and the new next offset.
+            writes: list[tuple[Segment, list[Piece], bytes, int, int]] = []
+            for batch in batches:
+                header, length = batch.header, len(batch.metadata) + len(batch.body)
+                if header.base_offset != offset or header.last_offset < offset:
+                    raise OffsetOutOfRange(f"Cannot append a batch with offset {header.base_offset} at {offset}.")
+                if length % 8:
+                    raise CorruptRecord(f"A message has {length} bytes, but Arrow requires a multiple of 8.")
+                sparse = header.attributes & SPARSE_BATCH
+                if segment is None or segment.sparse != sparse or position + length > self.config.segment_bytes:
+                    if segment is not None and pieces:
+                        writes.append((segment, pieces, entries, position, offset))
+                    segment = Segment(self.files, self.directory, offset, sparse)
+                    segment.created_ms = now_ms
+                    pieces, entries = [schema_message(self.schema, sparse)], b""
+                    position = len(pieces[0])
+                if not epochs or header.leader_epoch > epochs[-1][0]:
+                    epochs = [*epochs, (header.leader_epoch, offset)]
+                pieces += (batch.metadata, batch.body)
+                entries += pack_entry(header, position, length, len(batch.metadata))
+                position, offset = position + length, header.last_offset + 1
+            assert segment is not None
+            writes.append((segment, pieces, entries, position, offset))
+
+            try:
+                if self._checkpoint is None:
+                    self.files.make_directory(self.directory)
+                for target, data, _, size, _ in writes:
+                    target.write(data, size)
+                if self._checkpoint is None:
+                    self._create_checkpoint(offset, now_ms)
+            except OSError as error:
+                raise self._undo_append([write[0] for write in writes], error) from error
+
+            for target, _, new_entries, size, next_offset in writes:
+                written, buffered = target.index
+                target.index = (written, buffered + new_entries)
+                target.size, target.next_offset = size, next_offset
+                if target is not self.active_segment:
+                    self._close_active_segment()
+                    self.segments, self.active_segment = (*self.segments, target), target
+            self.leader_epochs, self.end_offset, self.has_buffered_index = epochs, offset, True
+            if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
+                self._write_index(segment)
+        return entries if len(writes) == 1 else b""
+
+    def _create_checkpoint(self, end_offset: int, now_ms: int) -> None:
+        """Writes the first checkpoint and the marker without an fsync, so that recovery notices missing files."""
+        checkpoint = Checkpoint(end_offset=end_offset, segment_created_ms=now_ms)
+        data = checkpoints.encode_checkpoint(checkpoint)
+        path = os.path.join(self.directory, checkpoints.CHECKPOINT_FILE)
+        try:
+            self.files.append(self.files.open_append(path), [data], len(data))
+            checkpoints.create_marker(self.files, self._marker)
+        except OSError:
+            self.files.remove(path)
+            raise
+        self._checkpoint = checkpoint
+
+    def _undo_append(self, segments: list[Segment], error: OSError) -> StorageError:
+        try:
+            for segment in reversed(segments):
+                segment.undo_write()
+        except OSError as undo_error:
+            return self._fail(undo_error)
+        return self._write_error(error)
+
+    def write_index(self) -> None:
+        """Writes the buffered index entries. Mapped readers need them, but `read` does not.
+
+        Raises:
+            StorageError: The disk has failed. On a full disk, the entries remain buffered instead.
+        """
+        with self._append_lock:
+            if self.active_segment is not None and not (self.failed or self.closed):
+                self._write_index(self.active_segment)
+            self.has_buffered_index = self.active_segment is not None and bool(self.active_segment.index[1])
+
+    def _write_index(self, segment: Segment) -> None:
+        try:
+            segment.write_index()
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRORS:
+                raise self._fail(error) from error
+
+    def _close_active_segment(self) -> None:
+        if self.active_segment is not None:
+            self._write_index(self.active_segment)
+            self._close_files(self.active_segment)
+            self.active_segment.checkpointed = False
+            self.active_segment, self.rolled = None, True
+
+    def _close_files(self, segment: Segment) -> None:
+        try:
+            segment.close_files()
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRORS:
+                raise self._fail(error) from error
+
+    def roll_if_due(self, now_ms: int) -> None:
+        """Closes the active segment if it is old or if retention or compaction is waiting for it.
+
+        It also releases the file descriptors if nothing was appended since the previous call.
+
+        Raises:
+            StorageError: The disk has failed.
+        """
+        with self._append_lock:
+            segment = self.active_segment
+            if segment is None or self.failed or self.closed:
+                return
+            if self._should_roll(segment, now_ms):
+                self._close_active_segment()
+            elif self.end_offset == self._end_offset_at_last_check:
+                self._write_index(segment)
+                self._close_files(segment)
+            self._end_offset_at_last_check = self.end_offset
+
+    def _should_roll(self, segment: Segment, now_ms: int) -> bool:
+        config, age_ms = self.config, now_ms - segment.created_ms
+        if age_ms >= config.segment_ms or (config.compacted and age_ms > config.max_compaction_lag_ms):
+            return True
+        records = segment.next_offset - segment.base_offset
+        return config.deleted and (
+            0 <= config.retention_records <= records * _SEGMENTS_PER_RETENTION_LIMIT
+            or 0 <= config.retention_bytes <= segment.size * _SEGMENTS_PER_RETENTION_LIMIT
+        )
+
+    # Flushing and checkpoints
+
+    def flush(self) -> int:
+        """Makes all appended batches durable and returns `flushed_offset`. Appends continue in the meantime.
+
+        Raises:
+            StorageError: The disk has failed, or the process has no free file descriptor.
+        """
+        with self.lock:
+            self.check_open()
+            self._flush(force_checkpoint=False)
+            return self.flushed_offset
+
+    def _flush(self, force_checkpoint: bool) -> None:
+        with self._append_lock:
+            end, segments, active = self.end_offset, self.segments, self.active_segment
+        new = [segment for segment in segments if not segment.checkpointed]
+        try:
+            for segment in segments:
+                self._bytes_since_checkpoint += segment.size - segment.synced_size
+                segment.sync()
+            if new:
+                self.files.sync_directory(self.directory)
+                if not self._marker_confirmed:
+                    checkpoints.sync_parents(self.files, self.directory)
+        except OSError as error:
+            raise (self._write_error if error.errno in (errno.EMFILE, errno.ENFILE) else self._fail)(error) from error
+        self.flushed_offset = end
+        if not (new or force_checkpoint or self._bytes_since_checkpoint >= CHECKPOINT_INTERVAL_BYTES):
+            return
+        try:
+            for segment in segments:
+                if segment is active:
+                    segment.sync_index()
+                elif not segment.checkpointed:
+                    segment.write_index()  # Entries remain buffered only if the disk was full.
+                    segment.sync_index()
+                    segment.drop_files()
+            self._write_checkpoint()
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRORS:
+                raise self._fail(error) from error
+            # The previous checkpoint is still correct, and the next flush tries again.
+            logger.warning("Failed to write the checkpoint in %s: %s", self.directory, error)
+            return
+        with self._append_lock:
+            for segment in new:
+                segment.checkpointed = segment is not active or active is self.active_segment
+        self._bytes_since_checkpoint = 0
+
+    def _write_checkpoint(self, **changes: object) -> None:
+        """Durably saves the current state with the given changes. The caller holds `lock`."""
+        segments = self.segments
+        checkpoint = Checkpoint(
+            log_start_offset=self.start_offset,
+            recovery_point=self.flushed_offset,
+            end_offset=self.end_offset,
+            generation=self.generation,
+            leader_epochs=self.leader_epochs,
+            segment_created_ms=segments[-1].created_ms if segments else NO_TIMESTAMP,
+            high_watermark=self.high_watermark,
+            compacted_offset=self.compacted_offset,
+            tombstone_horizon=self.tombstone_horizon,
+            corrupt_offset=self.corrupt_offset,
+        )
+        checkpoint = msgspec.structs.replace(checkpoint, **changes)
+        checkpoint = msgspec.structs.replace(
+            checkpoint,
+            leader_epochs=[pair for pair in checkpoint.leader_epochs if pair[1] < checkpoint.recovery_point],
+            high_watermark=min(checkpoint.high_watermark, checkpoint.end_offset),
+            compacted_offset=min(checkpoint.compacted_offset, checkpoint.recovery_point),
+        )
+        if checkpoint == self._checkpoint and self._marker_confirmed:
+            return
+        if self._checkpoint is None:
+            self.files.make_directory(self.directory)
+        checkpoints.write_checkpoint(self.files, self.directory, checkpoint)
+        self._checkpoint = checkpoint
+        if not self._marker_confirmed:
+            try:
+                checkpoints.confirm_marker(self.files, self._marker, self.directory)
+                self._marker_confirmed = True
+            except OSError as error:
+                if error.errno not in RESOURCE_ERRORS:
+                    raise
+                logger.warning("Failed to write the marker %s: %s", self._marker, error)
+
+    def _commit(self, **changes: object) -> None:
+        """Writes the checkpoint that must precede a change. After an error, the caller must not make the change."""
+        try:
+            self._write_checkpoint(**changes)
+        except OSError as error:
+            raise self._write_error(error) from error
+
+    def mark_corrupt(self, offset: int) -> None:
+        """Records that the log is corrupt at `offset`, until the start offset passes it.
+
+        This also works on a failed log, and it only logs an error if the checkpoint cannot be written.
+
+        Args:
+            offset: The offset of the corrupt batch, or -1 after a failed write or fsync. With -1, the next `open`
+                verifies the whole log.
+        """
+        with self.lock:
+            known = self.corrupt_offset
+            if self.closed or known == ANY_OFFSET or 0 <= offset < max(self.start_offset, known or 0):
+                return
+            self.corrupt_offset = offset
+            # Only this field may change, because the rest of the state of a failed log may not match its files.
+            checkpoint = msgspec.structs.replace(self._checkpoint or Checkpoint(), corrupt_offset=offset)
+            try:
+                self.files.make_directory(self.directory)
+                checkpoints.write_checkpoint(self.files, self.directory, checkpoint)
+            except OSError as error:
+                logger.error("Failed to record that the log in %s is corrupt: %s", self.directory, error)
+                return
+            self._checkpoint = checkpoint
+
+    # Producer snapshots
+
+    def write_snapshot(self, offset: int, data: bytes, durable: bool = False) -> None:
+        """Saves the producer state for the records below `offset`.
+
+        Args:
+            offset: The offset up to which the state is complete.
+            data: The encoded state.
+            durable: Set this before `delete_before(offset)`, after which the state cannot be rebuilt from the log.
+
+        Raises:
+            StorageError: The snapshot was not written. The log remains usable.
+        """
+        with self.lock:
+            self.check_open()
+            try:
+                self.files.make_directory(self.directory)
+                checkpoints.write_snapshot(self.files, self.directory, offset, data, self.start_offset, durable)
+            except OSError as error:
+                raise StorageError(f"Failed to write a producer snapshot in {self.directory}: {error}") from error
+
+    def latest_snapshot(self) -> tuple[int, bytes] | None:
+        """Returns the offset and the content of the newest valid producer snapshot, or None."""
+        with self.lock:
+            self.check_open()
+            try:
+                return checkpoints.latest_snapshot(self.files, self.directory)
+            except OSError as error:
+                raise StorageError(f"Failed to read the producer snapshots in {self.directory}: {error}") from error
+
+    # Reading
+
+    @contextlib.contextmanager
+    def _changing_files(self) -> Iterator[None]:
+        """Makes concurrent reads start again. An error within the block fails the log. The caller holds `lock`."""
+        self._files_version += 1
+        try:
+            yield
+        except OSError as error:
+            raise self._fail(error) from error
+        finally:
+            self._files_version += 1
+
+    def with_segment(self, offset: int, read: Callable[[Segment], T]) -> T:
+        """Calls `read` with the segment that contains `offset`, and returns its result.
+
+        The call is repeated if files were replaced in the meantime, or after a corrupt index has been rebuilt.
+
+        Raises:
+            OffsetOutOfRange: The log does not contain the offset.
+            CorruptRecord: The data file is missing, unreadable or corrupt.
+            StorageError: The log has failed or is closed, or the process has no free file descriptor.
+        """
+        rebuilt = False
+        while True:
+            self.check_open()
+            version, end, segments = self._files_version, self.end_offset, self.segments
+            if not version % 2:
+                try:
+                    if not segments or not self.start_offset <= offset < end:
+                        raise OffsetOutOfRange(
+                            f"Offset {offset} is outside the log, which has offsets from {self.start_offset} up to "
+                            f"{self.end_offset}."
+                        )
+                    result = read(segments[bisect_right(segments, offset, key=_base_offset) - 1])
+                    if version == self._files_version:
+                        return result
+                except (CorruptIndex, CorruptRecord, OffsetOutOfRange, OSError) as error:
+                    if version == self._files_version:
+                        if isinstance(error, CorruptIndex) and not rebuilt:
+                            rebuilt = self._rebuild_index(error.segment, offset)
+                        elif isinstance(error, (CorruptIndex, OSError)):
+                            raise self._read_error(error, offset) from error
+                        else:
+                            raise
+            with self.lock:  # Wait for the change to complete.
+                pass
+
+    def _read_error(self, error: Exception, offset: int) -> CorruptRecord | StorageError:
+        message = f"Failed to read offset {offset} of the log in {self.directory}: {error}"
+        if isinstance(error, OSError) and error.errno not in (errno.ENOENT, errno.EIO):
+            return StorageError(message)
+        return CorruptRecord(message, offset=offset)
+
+    def _rebuild_index(self, segment: Segment, offset: int) -> bool:
+        """Rebuilds an index from the data file. Returns False if the segment no longer exists."""
+        with self.lock:
+            self.check_open()
+            if segment not in self.segments:
+                return False
+            with self._append_lock:
+                if segment is self.active_segment:
+                    self.active_segment, self.rolled = None, True
+            try:
+                scanner = segment.scanner(segment.size)
+                batches = scanner.valid_batches(scanner.schema()[1], segment.base_offset)
+                entries = [scanned.entry() for scanned in batches]
+                if len(entries) != segment.batch_count:
+                    raise InvalidMessage("the segment ends too early")
+            except (InvalidMessage, OSError) as error:
+                raise self._read_error(error, offset) from error
+            logger.warning("Rebuilt the missing or corrupt index %s.", segment.index_path)
+            with self._changing_files():
+                segment.replace_index(b"".join(entries))
+                self._write_index(segment)
+                self._close_files(segment)
+            return True
+
+    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+        """Returns whole batches of one segment, starting with the one that contains `offset`.
+
+        The CRCs of the batches are not checked. Their receiver does that.
+
+        Args:
+            offset: The first offset to read.
+            max_bytes: The maximum decompressed size. The first batch is returned even if it is larger.
+            limit: Only batches that end below this offset are returned.
+
+        Returns:
+            The batches, or None if there is no whole batch below the limit.
+
+        Raises:
+            OffsetOutOfRange: The offset is below `start_offset` or above `end_offset`.
+            CorruptRecord: The data file is missing or too short.
+            StorageError: The log has failed or is closed.
+        """
+        end = self.end_offset
+        limit = min(limit, end)
+        if offset >= limit and self.start_offset <= offset <= end:
+            self.check_open()
+            return None
+        return self.with_segment(offset, lambda segment: segment.read(offset, max_bytes, limit))
+
+    def read_for_follower(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+        """Like `read`, but shortens a gap batch that starts below `offset`, so that it continues the follower's log."""
+        found = self.read(offset, max_bytes, limit)
+        if found is None or found.base_offset == offset:
+            return found
+        header = unpack_headers(found.entries[: ENTRY_FIELDS.size])[0][0]
+        if not is_gap(header):
+            return found
+        gap = gap_batch(self.schema, offset, header.last_offset, header.leader_epoch, header.max_timestamp)
+        data = b"".join((gap.metadata, gap.body))
+        entry = pack_entry(gap.header, 0, len(data), len(gap.metadata))
+        return LogSlice(entry, data, offset, header.last_offset + 1, len(data))
+
+    def verify(self, offset: int) -> None:
+        """Checks the batch that contains `offset` against its CRC.
+
+        Raises:
+            CorruptRecord: The batch is corrupt, or its file is missing or too short.
+            OffsetOutOfRange: The offset is outside the log.
+        """
+        found = self.read(offset, 0, self.end_offset)
+        if found is not None:
+            check_crc(pa.py_buffer(found.data), 0, ENTRY_FIELDS.unpack(found.entries))
+
+    def entries_from(self, offset: int) -> Iterator[Entries]:
+        """Yields the index entries from the batch that contains `offset` to the current end, in non-empty blocks."""
+
+        def next_block(segment: Segment) -> Entries:
+            return next(segment.entry_blocks(segment.find_row(offset)))
+
+        end = self.end_offset
+        while (offset := max(offset, self.start_offset)) < min(end, self.end_offset):
+            try:
+                entries = self.with_segment(offset, next_block)
+            except OffsetOutOfRange:
+                continue  # The records were deleted after the loop condition was evaluated.
+            yield entries
+            offset = int(entries["last_offset"][-1]) + 1
+
+    def offset_for_timestamp(self, timestamp: int, limit: int) -> tuple[int, int] | None:
+        """Returns the offset and the timestamp of the first record at or after a time, or None if there is none.
+
+        Timestamps need not ascend, so this scans the index instead of using a binary search.
+
+        Args:
+            timestamp: The time in milliseconds since the epoch.
+            limit: Only batches that end below this offset are considered.
+
+        Raises:
+            CorruptRecord: A batch that had to be read is corrupt.
+        """
+
+        def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
+            next_offset = segment.next_offset
+            if segment.load_timestamps().largest >= timestamp:
+                for entries in segment.entry_blocks(segment.find_row(start)):
+                    matches = (entries["max_timestamp"] >= timestamp) & (entries["last_offset"] < limit)
+                    for base in entries["base_offset"][matches & (entries["record_count"] > 0)].tolist():
+                        offsets, timestamps = self._read_timestamps(segment, base)
+                        rows = np.flatnonzero((timestamps >= timestamp) & (offsets >= start))
+                        if len(rows):
+                            return (int(offsets[rows[0]]), int(timestamps[rows[0]])), next_offset
+            return None, next_offset
+
+        self.check_open()
+        start, result = 0, None
+        while result is None and (start := max(start, self.start_offset)) < min(limit, self.end_offset):
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                result, start = self.with_segment(start, search)
+        return result
+
+    def timestamp_for_offset(self, offset: int, limit: int) -> tuple[int, int] | None:
+        """Returns the offset and the timestamp of the first record from `offset` up to `limit`, or None.
+
+        Raises:
+            CorruptRecord: A batch that had to be read is corrupt.
+        """
+
+        def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
+            (entry,) = segment.entries(segment.find_row(start))
+            next_offset, timestamp = int(entry["last_offset"]) + 1, int(entry["max_timestamp"])
+            if not entry["record_count"]:
+                return None, next_offset
+            if not segment.sparse and entry["min_timestamp"] == timestamp:
+                return (start, timestamp), next_offset
+            offsets, timestamps = self._read_timestamps(segment, start)
+            row = int(np.searchsorted(offsets, start))
+            return ((int(offsets[row]), int(timestamps[row])) if row < len(offsets) else None), next_offset
+
+        self.check_open()
+        start, result = offset, None
+        while result is None and (start := max(start, self.start_offset)) < min(limit, self.end_offset):
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                result, start = self.with_segment(start, search)
+        return result if result is not None and result[0] < limit else None
+
+    def _read_timestamps(self, segment: Segment, offset: int) -> tuple[Offsets, Offsets]:
+        """Returns the offsets and the timestamps of the records in the batch that contains `offset`."""
+        found = segment.read(offset, 0, segment.next_offset)
+        assert found is not None
+        columns = sparse_schema(self.schema).names[-2:] if segment.sparse else self.schema.names[-1:]
+        (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), self.schema, columns)
+        offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
+        return offsets, int64_values(batch.column(0))
+
+    def measure(self, start: int, end: int, splits: int) -> SplitPoints:
+        """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.
+
+        Raises:
+            OffsetOutOfRange: The range is not within the log.
+            CorruptRecord: A file that had to be read is missing or corrupt.
+        """
+        self.check_open()
+        total = sum(one.size for one in self.segments if one.base_offset < end and start < one.next_offset)
+        parts = [np.array([[start], [0], [0]])]
+        while start < end:
+            part = self.with_segment(start, functools.partial(self._measure_segment, start, end, splits, total))
+            part[1:] += parts[-1][1:, -1:]
+            parts.append(part)
+            start = int(part[0, -1])
+        points = np.concatenate(parts, axis=1)
+        sizes, last = points[2], points.shape[1] - 1
+        targets = np.arange(1, max(1, splits)) * (int(sizes[-1]) / max(1, splits))
+        chosen = np.unique(np.concatenate([[0, last], np.searchsorted(sizes, targets)]))
+        return SplitPoints(*points[:, chosen].tolist())
+
+    def _measure_segment(self, start: int, end: int, splits: int, total_size: int, segment: Segment) -> Offsets:
+        """Returns the ends of batches from `start` on as three rows: offsets, records since `start`, and bytes."""
+        end = min(end, segment.next_offset)
+        first, last = segment.find_row(start), segment.find_row(end - 1)
+        if last - first < _MEASURE_MAX_ENTRIES or segment.sparse:
+            entries = segment.entries(first, last - first + 1)
+        else:
+            # A sample with a few entries for each cut is enough, because the offsets count the records.
+            share = (last - first) / segment.batch_count
+            samples = 2 + int(min(_MEASURE_MAX_ENTRIES, 4 * splits * segment.size / max(total_size * share, 1)))
+            rows = np.unique(np.linspace(first, last, samples).round().astype(np.int64))
+            entries = np.concatenate([segment.entries(row) for row in rows.tolist()])
+        offsets = np.minimum(entries["last_offset"] + 1, end)
+        sizes = entries["position"] + entries["length"] - entries["position"][0]
+        if not segment.sparse:
+            return np.stack([offsets, offsets - start, sizes])
+        counts = self._count_sparse_rows(segment, entries)
+        counts[0] -= np.count_nonzero(self._read_timestamps(segment, start)[0] < start)
+        counts[-1] -= np.count_nonzero(self._read_timestamps(segment, end - 1)[0] >= end)
+        return np.stack([offsets, np.cumsum(counts), sizes])
+
+    def _count_sparse_rows(self, segment: Segment, entries: Entries) -> Offsets:
+        """Returns the number of rows that compaction left in each batch. Only the batch's metadata has that number."""
+        scanner = segment.scanner(segment.size)
+        fields = [scanner.read(position + ipc.ROWS_AT, 8) for position in entries["position"].tolist()]
+        if len(fields[-1]) < 8:
+            raise CorruptRecord(f"{segment.data_path} is too short.", offset=int(entries["base_offset"][-1]))
+        return np.frombuffer(b"".join(fields), "<i8").copy()
+
+    # Retention
+
+    def retention_offset(self, now_ms: int, high_watermark: int) -> int:
+        """Returns the start offset that the retention settings allow. It changes nothing.
+
+        Retention deletes whole segments below the high watermark, oldest first. A segment expires when its newest
+        record is older than `retention.ms`, or when the remaining segments satisfy a size or record limit.
+        """
+        self.check_open()
+        config, segments, start = self.config, self.segments, self.start_offset
+        if not config.deleted:
+            return start
+        remaining_bytes = sum(segment.size for segment in segments)
+        for segment in segments:
+            next_offset = segment.next_offset
+            remaining_bytes -= segment.size
+            if next_offset > high_watermark:
+                break
+            expired = (
+                0 <= config.retention_bytes <= remaining_bytes
+                or 0 <= config.retention_records <= segments[-1].next_offset - next_offset
+                or (config.retention_ms >= 0 and now_ms - self._newest_timestamp(segment) > config.retention_ms)
+            )
+            if not expired:
+                break
+            start = max(start, next_offset)
+        return start
+
+    def _newest_timestamp(self, segment: Segment) -> int:
+        try:
+            return self.with_segment(segment.next_offset - 1, Segment.load_timestamps).largest
+        except CorruptRecord:
+            # An unreadable segment must still expire. It is not newer than the start of the segment after it.
+            later = [one.created_ms for one in self.segments if one.base_offset > segment.base_offset]
+            return later[0] if later else segment.created_ms + self.config.segment_ms
+
+    def delete_before(self, offset: int) -> int:
+        """Durably moves the start offset to `offset`, and deletes the segments below it (KIP-107).
+
+        Returns:
+            The start offset.
+
+        Raises:
+            OffsetOutOfRange: The offset is above `end_offset`.
+            StorageError: The checkpoint could not be written, and nothing was deleted. Or the disk has failed.
+        """
+        with self.lock:
+            self.check_open()
+            if offset > self.end_offset:
+                raise OffsetOutOfRange(
+                    f"Cannot delete records before offset {offset}: the log ends at {self.end_offset}."
+                )
+            if offset <= self.start_offset:
+                return self.start_offset
+            if offset > self.flushed_offset:
+                self._flush(force_checkpoint=False)  # The recovery point must not be below the start offset.
+            corrupt_offset = None if 0 <= (self.corrupt_offset or 0) < offset else self.corrupt_offset
+            epochs = _epochs_from(self.leader_epochs, offset)
+            self._commit(log_start_offset=offset, leader_epochs=epochs, corrupt_offset=corrupt_offset)
+            with self._changing_files(), self._append_lock:
+                self.start_offset, self.corrupt_offset = offset, corrupt_offset
+                self.leader_epochs = _epochs_from(self.leader_epochs, offset)
+                deleted = [segment for segment in self.segments if segment.next_offset <= offset]
+                self.segments = self.segments[len(deleted) :]
+                if not self.segments:
+                    self.active_segment = None
+            try:
+                for segment in deleted:
+                    segment.delete()
+                for name in self.files.list_directory(self.directory) or []:
+                    if name.startswith(DROPPED_SUFFIX, 20) and name[:20] < f"{offset:020d}":
+                        self.files.remove(os.path.join(self.directory, name))
+            except OSError as error:
+                raise self._write_error(error) from error
+            return offset
+
+    # Truncation
+
+    def truncate(self, offset: int) -> int:
+        """Removes the batch that contains `offset` and all later ones, and returns the new end offset.
+
+        The work does not depend on the size of a segment. A crash leaves a prefix of the old log that reaches at least
+        to the new end. An offset below `start_offset` resets the log.
+
+        Raises:
+            StorageError: If `failed` is not set, the disk is full and nothing was removed.
+            CorruptRecord: The batch cannot be located because the segment is corrupt.
+        """
+        with self.lock:
+            self.check_open()
+            if offset >= self.end_offset:
+                return self.end_offset
+            if offset >= self.start_offset:
+                row, entry = self.with_segment(offset, lambda one: (row := one.find_row(offset), one.entries(row)[0]))
+                offset = int(entry["base_offset"])
+                if offset >= self.start_offset:
+                    self._truncate(offset, row, int(entry["position"]))
+                    return offset
+            self.reset(offset)
+            return offset
+
+    def _truncate(self, end: int, row: int, position: int) -> None:
+        """Removes everything from the batch with base offset `end`, which has this row and position in its segment."""
+        # The epochs below the start offset remain. They describe deleted records, which were committed.
+        epochs = [pair for pair in self.leader_epochs if pair[1] < end]
+        kept = [one for one in self.segments if one.base_offset < end] if end > self.start_offset else []
+        flushed, generation = min(self.flushed_offset, end), self.generation + 1
+        self._commit(recovery_point=flushed, end_offset=end, generation=generation, leader_epochs=epochs)
+        with self._changing_files():
+            checkpoints.remove_snapshots_above(self.files, self.directory, end)
+            for segment in reversed(self.segments[len(kept) :]):
+                segment.delete()
+            self.files.sync_directory(self.directory)
+            if kept and kept[-1].next_offset > end:
+                kept[-1].truncate(row, position, end)
+                kept[-1].checkpointed = False
+                self._write_index(kept[-1])
+            with self._append_lock:
+                self.segments, self.active_segment = tuple(kept), None
+                self.end_offset, self.flushed_offset, self.generation = end, flushed, generation
+                self.leader_epochs = epochs
+                self.high_watermark = min(self.high_watermark, end)
+                self.compacted_offset = min(self.compacted_offset, end)
+
+    def reset(self, start: int, tombstone_horizon: int | None = None) -> None:
+        """Durably removes all records, leader epochs and producer snapshots, and starts the log at `start`.
+
+        A crash leaves either the new log or a prefix of the old one.
+
+        Args:
+            start: The new start offset.
+            tombstone_horizon: The tombstone horizon of the log that this one will copy, or None to keep the current
+                one.
+
+        Raises:
+            StorageError: The disk is full or has failed. The old records may already be removed.
+        """
+        with self.lock:
+            self.check_open()
+            # The old records go first. Otherwise a crash could leave them under the new start offset and horizon.
+            self._truncate(self.start_offset, 0, 0)
+            with self._changing_files():
+                checkpoints.remove_snapshots_above(self.files, self.directory, -1)
+            horizon = self.tombstone_horizon if tombstone_horizon is None else tombstone_horizon
+            high_watermark = min(self.high_watermark, start)
+            self._commit(
+                log_start_offset=start,
+                recovery_point=start,
+                end_offset=start,
+                leader_epochs=[],
+                compacted_offset=0,
+                tombstone_horizon=horizon,
+                corrupt_offset=None,
+            )
+            with self._changing_files():
+                self.start_offset = self.end_offset = self.flushed_offset = start
+                self.leader_epochs, self.compacted_offset, self.corrupt_offset = [], 0, None
+                self.high_watermark, self.tombstone_horizon = high_watermark, horizon
+
+    # Compaction
+
+    def replace_segments(self, old: Sequence[Segment], writer: SegmentWriter, tombstone_horizon: int) -> None:
+        """Replaces adjacent segments by their compacted version. The caller holds `lock`.
+
+        A crash leaves either the old segments or the new one:
+
+        1. The tombstone horizon becomes durable before any tombstone disappears.
+        2. The old index is removed, because it must never be used with the new data file.
+        3. The new data file replaces the first old one, and the new index follows. Recovery can rebuild that index.
+        4. The other old segments are removed. Recovery removes those that overlap the new segment.
+
+        Args:
+            old: The segments to replace. They are closed, durable and still part of the log.
+            writer: The finished replacement.
+            tombstone_horizon: One more than the highest offset of a tombstone that the replacement omits, or 0.
+        """
+        horizon = max(self.tombstone_horizon, tombstone_horizon)
+        self._commit(tombstone_horizon=horizon)
+        self.tombstone_horizon = horizon
+        with self._changing_files():
+            old[0].drop_files()
+            self.files.remove(old[0].index_path)
+            self.files.sync_directory(self.directory)
+            for temporary, path in writer.paths:
+                self.files.replace(temporary, path)
+                self.files.sync_directory(self.directory)
+            for segment in reversed(old[1:]):
+                segment.delete()
+            if len(old) > 1:
+                self.files.sync_directory(self.directory)
+            with self._append_lock:
+                first = self.segments.index(old[0])
+                self.segments = (*self.segments[:first], writer.segment, *self.segments[first + len(old) :])
+
+    def mark_compacted(self, offset: int) -> None:
+        """Durably records that the log has been compacted below `offset`. The caller holds `lock`."""
+        self._commit(compacted_offset=offset)
+        self.compacted_offset = offset
+
+    # Closing
+
+    def close(self) -> None:
+        """Flushes the log and writes a checkpoint, so that the next `open` has nothing to verify. It is idempotent.
+
+        Raises:
+            StorageError: The flush failed. The log is closed anyway.
+        """
+        with self.lock:
+            try:
+                if not (self.failed or self.closed) and self._checkpoint is not None:
+                    self.write_index()
+                    self._flush(force_checkpoint=self._checkpoint_is_outdated())
+                    if self.active_segment is not None:
+                        self._close_files(self.active_segment)
+            finally:
+                self.abort()
+
+    def _checkpoint_is_outdated(self) -> bool:
+        saved = self._checkpoint or Checkpoint()
+        current = (self.end_offset, min(self.high_watermark, self.end_offset), self.corrupt_offset)
+        return current != (saved.recovery_point, saved.high_watermark, saved.corrupt_offset)
+
+    def abort(self) -> None:
+        """Closes the log without writing anything. It is idempotent."""
+        with self.lock:
+            self.closed = True
+            for segment in self.segments:
+                segment.drop_files()
+
+
+def _base_offset(segment: Segment) -> int:
+    return segment.base_offset
+
+
+def _epochs_from(epochs: list[tuple[int, int]], start: int) -> list[tuple[int, int]]:
+    """Returns the leader epochs of a log whose records below `start` are deleted.
+
+    The epoch of the last deleted record remains. An empty log needs it to find where it diverges from the leader's.
+    """
+    deleted = [epoch for epoch, first in epochs if first < start]
+    kept = [(epoch, first) for epoch, first in epochs if first >= start]
+    return [(deleted[-1], start - 1), *kept] if deleted else kept
+
+
+# Operations on a log that is not open. Each one can be repeated after a crash.
+
+
+def quarantine(files: FileSystem, directory: str, marker: str) -> None:
+    """Moves a corrupt log to ``<directory>.quarantine``, so that `Log.open` returns an empty, healthy log.
+
+    If a quarantine already exists, it is kept and the log is deleted. The older copy was once complete, whereas the
+    newer one has not caught up since.
+
+    Raises:
+        StorageError: The files cannot be moved.
+    """
+    with storage_errors(f"Failed to quarantine the log in {directory}"):
+        if files.list_directory(directory + QUARANTINE_SUFFIX) is not None:
+            files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.
+            _remove_directory(files, directory, directory + DELETED_SUFFIX)
+        elif files.list_directory(directory) is not None:
+            files.replace(directory, directory + QUARANTINE_SUFFIX)
+            files.sync_directory(os.path.dirname(directory))
+        # The marker goes last. Until then, the log is reported as corrupt and the caller repeats this function.
+        _remove_marker(files, marker)
+
+
+def delete_quarantine(files: FileSystem, directory: str) -> None:
+    """Deletes the quarantine of the log in `directory`, if there is one.
+
+    Raises:
+        StorageError: The files cannot be deleted.
+    """
+    with storage_errors(f"Failed to delete the quarantine of {directory}"):
+        _remove_directory(files, directory + QUARANTINE_SUFFIX, directory + DELETED_SUFFIX)
+
+
+def delete_log(files: FileSystem, directory: str, marker: str) -> None:
+    """Deletes a log with its marker and its quarantine.
+
+    Raises:
+        StorageError: The files cannot be deleted.
+    """
+    with storage_errors(f"Failed to delete the log in {directory}"):
+        # The marker goes first, so that a crash does not leave what looks like a lost log.
+        _remove_marker(files, marker)
+        _remove_directory(files, directory, directory + DELETED_SUFFIX)
+    delete_quarantine(files, directory)
+
+
+def _remove_marker(files: FileSystem, marker: str) -> None:
+    if files.size(marker) is not None:
+        files.remove(marker)
+        files.sync_directory(os.path.dirname(marker))
+
+
+def _remove_directory(files: FileSystem, directory: str, trash: str) -> None:
+    """Renames a directory before it removes it, so that a crash never leaves a part of it under its own name."""
+    if files.list_directory(trash) is not None:
+        files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.
+        files.remove_tree(trash)
+    if files.list_directory(directory) is not None:
+        files.replace(directory, trash)
+        files.sync_directory(os.path.dirname(directory))
+        files.remove_tree(trash)
