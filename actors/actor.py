@@ -28,6 +28,7 @@ import msgspec
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.files import FileSystem
 from rayqueue.actors.process import exit_process
 from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
 from rayqueue.config.broker import BrokerConfig
@@ -40,15 +41,17 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
+from rayqueue.health.disk_probe import DiskProbe
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
+from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
 from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
 from rayqueue.server.data_files import read_json, read_port, write_file, write_json
-from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, ProcessReport
+from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +110,7 @@ class Actor(ABC, Generic[Options]):
         incarnation: A random id that is different for every start.
         ready: Set while the actor is running.
         listener: The server that `listen` starts. It is `server` unless the actor speaks another protocol.
+        disk_probe: Finds out whether the disk accepts writes. An actor that stores data runs it.
         stopping: Whether the actor has stopped serving.
     """
 
@@ -145,7 +149,9 @@ class Actor(ABC, Generic[Options]):
             allocate=allocate,
         )
         self.server.register(METRICS, self._handle_metrics)
+        self.server.register(REPORT_HEALTH, self._handle_report_health)
         self.listener: Listener = self.server
+        self.disk_probe = DiskProbe()
         self._loop_delay = Histogram()
         self._started_ms = wall_ms()
         self._status: tuple[str, BaseException | None] = ("starting", None)
@@ -172,6 +178,10 @@ class Actor(ABC, Generic[Options]):
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         """Adds the subclass's own metrics to those that all actors have."""
+
+    def controller_report(self) -> ControllerReport | None:
+        """Returns what only the active coordinator knows, or None in every other actor."""
+        return None
 
     # Methods for any thread
 
@@ -214,6 +224,7 @@ class Actor(ABC, Generic[Options]):
             directory=str(self.options.directory),
             log_file=self.options.log_file,
             started_ms=self._started_ms,
+            disk_problem=self.disk_probe.problem,
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:
@@ -359,6 +370,11 @@ class Actor(ABC, Generic[Options]):
                 self.listener.close()
                 raise
 
+    def probe_disk(self, files: FileSystem, name: str) -> None:
+        """Starts `disk_probe` on a file in the actor's directory. The caller must hold the actor's lock."""
+        path = str(self.options.directory / name)
+        self.spawn(self.disk_probe.run(files, path, lambda: self.options.config.log_io_timeout_ms / 1000))
+
     def halt(self, error: RayQueueError) -> None:
         """Stops serving permanently and reports why. The process keeps its lock, because a restart would not help."""
         self.set_failed(error)
@@ -394,16 +410,13 @@ class Actor(ABC, Generic[Options]):
         for lock in self._locks:
             lock.heartbeat()
 
-    async def _handle_metrics(self, _: Empty) -> ProcessMetrics:
-        report, server = self.report(), self.server
+    def _handle_report_health(self, _: Empty) -> ProcessHealth:
+        return ProcessHealth(self.report(), self.controller_report())
+
+    async def _handle_metrics(self, request: Empty) -> ProcessMetrics:
+        server = self.server
         metrics = ProcessMetrics(
-            state=report.state,
-            problem=report.problem,
-            pid=report.pid,
-            directory=report.directory,
-            log_file=report.log_file,
-            started_ms=report.started_ms,
-            quorum_role=report.quorum_role,
+            health=self._handle_report_health(request),
             loop_delay=self._loop_delay,
             connections=server.count_connections(),
             requests={"native": dict(server.request_durations), "kafka": dict(server.kafka_request_durations)},

@@ -21,6 +21,7 @@ import msgspec
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
+from rayqueue.health.poller import HealthService
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.groups import (
@@ -28,6 +29,7 @@ from rayqueue.protocol.groups import (
     FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
 )
+from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
 from rayqueue.server.coordination.metadata import ClusterState, Record, describe_cluster
@@ -85,6 +87,8 @@ class Broker(BrokerActor):
         self._console_supervisor = Supervisor(self._supervise_console, options.config.process_hang_timeout_ms)
         self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
+        self._health = HealthService(self)
+        self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
         self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
@@ -264,6 +268,10 @@ class Broker(BrokerActor):
         await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)
         address = self.coordinator.active_address or self.options.coordinators[0]
         return describe_cluster(self.metadata.state, request, self.metadata.index, address, self.coordinator.epoch)
+
+    async def _handle_describe_health(self, _: Empty) -> ClusterReport:
+        self._check_registered()
+        return await self._health.describe()
 
     async def _handle_init_producer_id(self, _: Empty) -> rpc.InitProducerIdResponse:
         self._check_registered()

@@ -48,7 +48,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Api
-from rayqueue.protocol.metrics import ControllerMetrics, ProcessMetrics
+from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.coordination import node as effects
 from rayqueue.server.coordination.brokers import SessionTimeouts
@@ -74,7 +74,6 @@ from rayqueue.server.options import (
     ClusterOverview,
     CoordinatorOptions,
     PlacementReport,
-    ProcessReport,
     broker_name,
     console_url,
     coordinator_name,
@@ -166,7 +165,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         self.addresses = dict(options.peers)
         self.node: CoordinatorNode | None = None
         self.placer = create_placer(self) if create_placer else None
-        self._directory = CoordinatorDirectory(files or OsFiles(), options.directory, options.coordinator_id)
+        self._files = files or OsFiles()
+        self._directory = CoordinatorDirectory(self._files, options.directory, options.coordinator_id)
         self._transport = RaftTransport(self.connector, self.addresses, self._post, self.spawn)
         self._publisher = MetadataPublisher(self.loop, options.config, self._post)
         self._creates_cluster = False
@@ -284,6 +284,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         await self.listen("coordinator", options.port)
         self._update_addresses({})
         self._publisher.start()
+        self.probe_disk(self._files, "probe")
         self.spawn(self._keep_registered())
         if self.placer is not None:
             self.placer.start()
@@ -567,16 +568,29 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     # The overview
 
-    async def add_metrics(self, metrics: ProcessMetrics) -> None:
-        if self.node is not None and (controller := self.node.controller) is not None:
-            quorum = self.node.raft.status()
-            placement = self.placer.report if self.placer else PlacementReport()
-            metrics.controller = ControllerMetrics(
-                controller.epoch,
-                set(controller.state.sessions),
-                placement.problems + quorum.unresponsive_voters(UNRESPONSIVE_MS),
-                sorted(voter.coordinator_id for voter in quorum.membership.voters),
+    def controller_report(self) -> ControllerReport | None:
+        if self.node is None or self.node.controller is None:
+            return None
+        return self._report_controller(self.node.controller, self.node.raft.status())
+
+    def _report_controller(self, controller: Controller, quorum: QuorumStatus) -> ControllerReport:
+        state, placement = controller.state, self.placer.report if self.placer else PlacementReport()
+        # The metadata does not contain a process that has never registered, so only the placer knows of it.
+        unregistered = [
+            f"{role} {number} on node {placed[number]} has not registered yet."
+            for role, placed, registered in (
+                ("Broker", placement.brokers, state.brokers),
+                ("Coordinator", placement.coordinators, state.coordinators),
             )
+            for number in sorted(placed.keys() - registered.keys())
+        ]
+        return ControllerReport(
+            epoch=controller.epoch,
+            metadata_index=controller.end,
+            sessions=set(state.sessions),
+            problems=placement.problems + unregistered + quorum.unresponsive_voters(UNRESPONSIVE_MS),
+            voters=sorted(voter.coordinator_id for voter in quorum.membership.voters),
+        )
 
     def _overview(self) -> ClusterOverview:
         node = self._open_node()
@@ -602,6 +616,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             sessions=set(filter(controller.has_session, incarnations)),
             missing=self._missing_actors(controller, quorum),
             placement=self.placer.report if self.placer else PlacementReport(),
+            controller=self._report_controller(controller, quorum),
             console_broker=console_broker,
             console_url=console_url(config, console.host, console.port) if console else None,
         )

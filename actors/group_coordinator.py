@@ -24,6 +24,7 @@ from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
+from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, TopicRecord
 from rayqueue.server.coordination.topics import GROUPS_RECORD_BYTES_MAX
@@ -32,7 +33,7 @@ from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.groups.records import ShardOwner
-from rayqueue.server.options import BrokerOptions, ProcessReport
+from rayqueue.server.options import BrokerOptions
 
 log = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import REGISTER_REPLICA_ACTOR, RegisterReplicaActor
+from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.server.cluster_service import ClusterService
@@ -34,7 +35,7 @@ from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.log_apis import LogApis
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.produce import ProduceApi
-from rayqueue.server.options import BrokerOptions, ProcessReport
+from rayqueue.server.options import BrokerOptions
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager
@@ -111,11 +112,18 @@ class PartitionReplica(BrokerActor):
         self.slot = locks[await self.acquire_lock(list(locks))]
         state = self._shutdown_state = await self.retry(lambda: self.run_blocking(self._record_start))
 
-        context = ReplicaContext(options.broker_id, self.incarnation, options.config, self._files)
+        context = ReplicaContext(
+            options.broker_id,
+            self.incarnation,
+            options.config,
+            self._files,
+            on_write_failure=self.disk_probe.write_failed,
+        )
         manager = self.manager = ReplicaManager(
             context, str(options.directory), self.slot, self.connector, self.coordinator.call, self._on_log_failure
         )
         manager.unclean_start = state.unclean
+        self.probe_disk(self._files, f"probe-{self.slot}")
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         self._serve_kafka_clients(manager)

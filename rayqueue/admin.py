@@ -246,6 +246,14 @@ class AdminClient:
         """Returns the brokers, the active coordinator, and the partitions that are offline or under-replicated."""
         return self._run(AdminCore.describe_cluster)
 
+    def describe_health(self) -> ClusterStatus:
+        """Returns the state of the processes and the partitions, and the cluster's problems.
+
+        The verdict is that of `rayqueue.status`, but this method needs no access to Ray. The result lacks the groups,
+        the standbys, the console, and the cluster's name and data directory.
+        """
+        return self._run(AdminCore.describe_health)
+
     def elect_leaders(self, partitions: Iterable[PartitionLike] | None = None, unclean: bool = False) -> int:
         """Makes the preferred replica of each partition its leader, if that replica is in sync (KIP-460).
 
@@ -366,7 +374,7 @@ def _evaluated(argument: Any) -> Any:
 
 
 def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:
-    """Adds the consumer groups to a status, or a problem if they cannot be listed.
+    """Adds the consumer groups to a status, or the reason why they cannot be listed.
 
     Args:
         status: The status without groups.
@@ -387,6 +395,5 @@ def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterSt
                     continue  # The group was deleted after it was listed.
                 groups.append(GroupStatus(summary.group, summary.state, summary.members, lag))
     except RayQueueError as error:
-        problems = [*status.problems, f"Failed to list the consumer groups: {error}"]
-        return dataclasses.replace(status, groups=groups, problems=problems)
+        return dataclasses.replace(status, groups=groups, groups_error=str(error))
     return dataclasses.replace(status, groups=groups, more_groups=max(0, len(summaries) - STATUS_MAX_GROUPS))

@@ -67,6 +67,7 @@ from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture
 from rayqueue.client.values.serialization import Headers
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError
+from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.types import RecordMetadata, TopicPartition, Watermarks
 
@@ -198,6 +199,10 @@ class AdminClient:
     async def describe_cluster(self) -> ClusterDescription:
         """Returns the brokers and the state of the cluster. See `rayqueue.AdminClient.describe_cluster`."""
         return await self._run(AdminCore.describe_cluster)
+
+    async def describe_health(self) -> ClusterStatus:
+        """Returns the cluster's state and its problems. See `rayqueue.AdminClient.describe_health`."""
+        return await self._run(AdminCore.describe_health)
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None = None, unclean: bool = False) -> int:
         """Elects the preferred leaders. See `rayqueue.AdminClient.elect_leaders`."""

@@ -26,6 +26,7 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
+from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
 from rayqueue.server.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
 from rayqueue.server.coordination.recovery import QuorumRecovery
@@ -33,7 +34,6 @@ from rayqueue.server.data_files import new_token
 from rayqueue.server.options import (
     ClusterOverview,
     CoordinatorOptions,
-    ProcessReport,
     broker_name,
     console_name,
     console_url,

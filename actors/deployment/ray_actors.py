@@ -23,6 +23,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
 from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
+from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
 from rayqueue.server.options import (
     ActorOptions,
@@ -30,7 +31,6 @@ from rayqueue.server.options import (
     BrokerOptions,
     ClusterOverview,
     CoordinatorOptions,
-    ProcessReport,
     broker_name,
     console_name,
     coordinator_name,

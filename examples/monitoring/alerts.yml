@@ -34,6 +34,14 @@ groups:
         annotations:
           summary: "{{ $value }} partitions reject writes with acks=all."
 
+      - alert: RayqueueDiskRejectsWrites
+        expr: rayqueue_disk_writable == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.process }} is full, fails or hangs."
+
       - alert: RayqueueUncleanElection
         expr: rayqueue_unclean_partitions > 0
         labels:

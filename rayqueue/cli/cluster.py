@@ -26,18 +26,14 @@ from rayqueue.cli.options import (
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.config.settings import to_text
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, RequestTimeout
-from rayqueue.net.addresses import format_address, format_addresses
 
 if TYPE_CHECKING:
-    from rayqueue.admin import TopicDescription
     from rayqueue.cluster import Cluster
-    from rayqueue.health.status import ClusterStatus, TopicStatus
     from rayqueue.server.options import ClusterOverview
 
 KAFKA_PORT = 9092
 OVERVIEW_TIMEOUT_S = 5.0
 CONSOLE_TIMEOUT_S = 20.0
-MAX_PARTITION_ERRORS = 5
 
 
 def exit_on_signal(number: signal.Signals) -> None:
@@ -185,8 +181,8 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
 def status(verbose: bool, as_json: bool, connection: Connection) -> None:
     """Show the health of the cluster, its topics and its groups.
 
-    The exit status is 1 if the cluster has a problem. Process IDs, directories and log files are available only when
-    the cluster is found through Ray, not with --bootstrap-servers.
+    The exit status is 1 if the cluster has a problem. The standbys and the console are listed only when the cluster is
+    found through Ray, not with --bootstrap-servers.
 
     Examples:
 
@@ -195,81 +191,13 @@ def status(verbose: bool, as_json: bool, connection: Connection) -> None:
         rayqueue status --verbose
         rayqueue status --json | jq .problems
     """
-    if connection.through_ray:
-        output.reserve_stdout()
-        from rayqueue import cluster as api
-
-        result = api.status(connection.cluster)
-    else:
-        result = _status_from_brokers(connection)
+    result = connection.status()
     if as_json:
         output.write_json(result.to_dict())
     else:
         output.write(result.format(verbose))
     if not result.healthy:
         raise click.exceptions.Exit(1)
-
-
-def _status_from_brokers(connection: Connection) -> ClusterStatus:
-    """Build the status from the brokers' metadata. The fields that only Ray knows stay empty."""
-    with connection.admin() as admin:
-        cluster = admin.describe_cluster()
-        topics = admin.describe_topics(internal=True)
-
-    from rayqueue.admin import with_groups
-    from rayqueue.health.status import ClusterStatus, ProcessStatus, partition_problems
-
-    def process(role: str, broker_id: int, alive: bool, endpoint: str, node_id: str) -> ProcessStatus:
-        return ProcessStatus(role, broker_id, -1, "running" if alive else "gone", "", endpoint, 0, node_id, "", "")
-
-    problems = [] if cluster.coordinator else ["No coordinator is active, so topics cannot be changed."]
-    problems += [f"Broker {broker.broker_id} is not responding." for broker in cluster.brokers if not broker.alive]
-    # Unavailable partitions usually share one cause, so each distinct error is listed once.
-    errors = {p.error: f"{t.name}-{p.partition}: {p.error}" for t in topics for p in t.partitions if p.error}
-    problems += list(errors.values())[:MAX_PARTITION_ERRORS]
-    result = ClusterStatus(
-        name="",
-        cluster_id=cluster.cluster_id,
-        bootstrap_servers=format_addresses([(b.host, b.port) for b in cluster.brokers]) or connection.bootstrap_servers,
-        needs_token=bool(connection.token),
-        data_dir="",
-        coordinator_epoch=cluster.coordinator_epoch,
-        metadata_index=cluster.metadata_index,
-        processes=[
-            process("coordinator", -1, bool(cluster.coordinator), cluster.coordinator, ""),
-            *(
-                process("broker", b.broker_id, b.alive, format_address(b.host, b.port), b.node_id)
-                for b in cluster.brokers
-            ),
-        ],
-        topics=[_topic_status(topic) for topic in topics],
-        problems=problems,
-    )
-    result.problems.extend(partition_problems(result))
-    return with_groups(result, connection.settings())
-
-
-def _topic_status(topic: TopicDescription) -> TopicStatus:
-    from rayqueue.health.status import PartitionStatus, TopicStatus
-
-    partitions = [
-        PartitionStatus(
-            partition=p.partition,
-            leader=p.leader,
-            leader_epoch=p.leader_epoch,
-            replicas=p.replicas,
-            isr=p.isr,
-            offline=p.leader < 0 or bool(p.error),
-            elr=p.elr,
-            adding=p.adding,
-            removing=p.removing,
-            min_isr=int(topic.configs["min.insync.replicas"]),
-            unclean=p.unclean_epoch == p.leader_epoch,
-            suspect=p.suspect,
-        )
-        for p in topic.partitions
-    ]
-    return TopicStatus(topic.name, topic.schema is not None, partitions)
 
 
 @click.command()

@@ -27,14 +27,14 @@ from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
 
 if TYPE_CHECKING:
-    from rayqueue.admin import ClusterDescription, TopicDescription
+    from rayqueue.admin import ClusterDescription
+    from rayqueue.health.status import ClusterStatus
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 _COLORS = {OK: "green", WARN: "yellow", FAIL: "red"}
 
 PACKAGES = ("rayqueue", "ray", "pyarrow", "msgspec", "google-crc32c", "click", "rich")
 REQUEST_TIMEOUT_MS = 5000
-MAX_LISTED_PARTITIONS = 5
 MIN_OPEN_FILES = 4096
 LOW_DISK_BYTES = 5 << 30
 MIN_DISK_BYTES = 256 << 20
@@ -70,7 +70,8 @@ class Check:
 def doctor(data_dir: Path | None, as_json: bool, connection: Connection) -> None:
     """Diagnose problems with Ray, the cluster and this machine.
 
-    Each warning or failure comes with advice. The exit status is 1 if a check fails. Warnings do not affect it.
+    Every problem that 'rayqueue status' shows is a failed check. The exit status is 1 if a check fails. Warnings do
+    not affect it.
 
     Examples:
 
@@ -172,9 +173,7 @@ def _check_cluster(connection: Connection) -> Iterator[Check]:
             size = f"{count_text(len(cluster.brokers), 'broker')}, {count_text(cluster.topics, 'topic')}"
             yield Check("cluster", OK, f"{cluster.cluster_id}, {size}")
             yield _check_token(cluster, connection.token)
-            yield _check_coordinator(cluster)
-            yield from _check_brokers(cluster)
-            yield _check_partitions(cluster, admin.describe_topics(internal=True))
+        yield from _check_health(connection.status())
     except RayQueueError as error:
         yield _connection_failure(error, connection)
 
@@ -209,47 +208,19 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _check_coordinator(cluster: ClusterDescription) -> Check:
-    if not cluster.coordinator:
-        advice = "Wait a few seconds for Ray to restart it. If the problem persists, run 'rayqueue start'."
-        return Check("coordinator", FAIL, "no coordinator is active, so topics cannot be changed", advice)
-    return Check("coordinator", OK, f"active at {cluster.coordinator}, epoch {cluster.coordinator_epoch}")
-
-
-def _check_brokers(cluster: ClusterDescription) -> Iterator[Check]:
-    down = [broker for broker in cluster.brokers if not broker.alive]
-    if not cluster.brokers:
-        advice = "Wait a few seconds. If the problem persists, check the logs in the data directory."
-        yield Check("brokers", FAIL, "no broker has registered", advice)
-    elif not down:
-        yield Check("brokers", OK, f"{len(cluster.brokers)} running")
-    for broker in down:
-        yield Check(
-            "brokers",
-            FAIL,
-            f"broker {broker.broker_id} at {broker.host}:{broker.port} is down",
-            "Ray normally restarts it. Otherwise, check its log and 'ray status', then run 'rayqueue start'. "
-            f"If its disk is lost, run 'rayqueue topic reassign --replace {broker.broker_id}=OTHER_BROKERS'.",
-        )
-
-
-def _check_partitions(cluster: ClusterDescription, topics: list[TopicDescription]) -> Check:
-    if cluster.without_leader:
-        advice = "Bring back a broker that has their replicas. 'rayqueue topic describe' lists the replicas."
-        return Check("partitions", FAIL, f"no leader for {_list_partitions(cluster.without_leader)}", advice)
-    unavailable = [f"{topic.name}-{p.partition}" for topic in topics for p in topic.partitions if p.error]
-    if unavailable:
-        advice = "The leader's process may be restarting. Run 'rayqueue doctor' again in a few seconds."
-        return Check("partitions", FAIL, f"the leader is not responding for {_list_partitions(unavailable)}", advice)
-    if cluster.under_replicated:
-        advice = "A broker is down or catching up. Do not stop other brokers until it is in sync."
-        return Check("partitions", WARN, f"under-replicated: {_list_partitions(cluster.under_replicated)}", advice)
-    return Check("partitions", OK, f"{cluster.partitions} online")
-
-
-def _list_partitions(names: list[str]) -> str:
-    omitted = len(names) - MAX_LISTED_PARTITIONS
-    return ", ".join(names[:MAX_LISTED_PARTITIONS]) + (f" and {omitted} more" if omitted > 0 else "")
+def _check_health(status: ClusterStatus) -> Iterator[Check]:
+    """Fail one check for each finding, so that the verdict on the cluster is that of `rayqueue status`."""
+    passed = {
+        "coordinator": f"active, epoch {status.coordinator_epoch}",
+        "brokers": f"{len(status.brokers)} running",
+        "disks": "no disk rejects writes",
+        "partitions": f"{status.partitions} online and in sync",
+    }
+    for subject in dict.fromkeys([*passed, *(finding.subject for finding in status.findings)]):
+        findings = [finding for finding in status.findings if finding.subject == subject]
+        yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)
+        if not findings:
+            yield Check(subject, OK, passed[subject])
 
 
 # The local machine

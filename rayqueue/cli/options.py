@@ -7,7 +7,7 @@ import os
 import re
 import socket
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -19,6 +19,7 @@ from rayqueue.net.addresses import format_address, parse_addresses
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
+    from rayqueue.health.status import ClusterStatus
 
 F = TypeVar("F", bound=Callable[..., Any])
 K = TypeVar("K", bound=Hashable)
@@ -70,6 +71,19 @@ class Connection:
         from rayqueue.admin import AdminClient
 
         return AdminClient({**settings, "client.id": "rayqueue-cli"})
+
+    def status(self) -> ClusterStatus:
+        """Return the status of the cluster, with its groups."""
+        if self.through_ray:
+            output.reserve_stdout()
+            from rayqueue import cluster
+
+            return cluster.status(self.cluster)
+        with self.admin() as admin:
+            status = replace(admin.describe_health(), needs_token=bool(self.token))
+        from rayqueue.admin import with_groups
+
+        return with_groups(status, self.settings())
 
 
 def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:

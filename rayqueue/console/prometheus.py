@@ -246,7 +246,7 @@ RAYQUEUE_FAMILIES = (
         ("process", "role"),
         "1 if the process responded and is running, otherwise 0.",
         lambda sample: (
-            ((process.name, process.role), metrics is not None and metrics.state == "running")
+            ((process.name, process.role), metrics is not None and metrics.health.report.state == "running")
             for process, metrics in sample.processes.items()
         ),
     ),
@@ -366,6 +366,17 @@ RAYQUEUE_FAMILIES = (
     _broker("rayqueue_log_size_bytes", "Size of all replicas on the broker.", lambda b: b.log_bytes),
     _broker("rayqueue_disk_free_bytes", "Free space on the broker's file system.", lambda b: b.disk_free_bytes),
     _broker("rayqueue_disk_size_bytes", "Capacity of the broker's file system.", lambda b: b.disk_total_bytes),
+    Family(
+        "rayqueue_disk_writable",
+        "gauge",
+        ("process",),
+        "1 if the replica actor or the coordinator can write to its disk, or 0 if the disk is full, fails or hangs.",
+        lambda sample: (
+            ((process.name,), not metrics.health.report.disk_problem)
+            for process, metrics in sample.processes.items()
+            if metrics is not None and process.role in ("replica", "coordinator")
+        ),
+    ),
 )
 
 

@@ -10,6 +10,7 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.health import Process
 from rayqueue.protocol.metrics import ProcessMetrics
 
 
@@ -35,28 +36,6 @@ def add_known(values: Iterable[int | None]) -> int | None:
             return None
         total += value
     return total
-
-
-@dataclass(frozen=True)
-class Process:
-    """A process that should be running according to the metadata.
-
-    Attributes:
-        name: The name of its actor within the cluster, such as "broker-0/replica-1".
-        role: "coordinator", "broker", "replica" or "groups".
-        member_id: The id of the coordinator or the broker.
-        slot: The slot of a replica actor, or -1.
-        incarnation: The registered incarnation, or "" if the process has never registered.
-    """
-
-    name: str
-    role: str
-    member_id: int
-    slot: int
-    node_id: str
-    incarnation: str
-    host: str
-    port: int
 
 
 @dataclass(frozen=True)

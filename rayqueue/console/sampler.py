@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import logging
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping
@@ -27,7 +26,6 @@ from rayqueue.console.history import History
 from rayqueue.console.sample import (
     BrokerSample,
     GroupSample,
-    Process,
     Rates,
     Sample,
     TopicSample,
@@ -35,43 +33,24 @@ from rayqueue.console.sample import (
     add_rates,
 )
 from rayqueue.console.timeline import Timeline
-from rayqueue.errors import RayQueueError
-from rayqueue.health.status import (
-    ClusterStatus,
-    ProcessStatus,
-    TopicStatus,
-    drain_problems,
-    partition_problems,
-    process_problems,
-    topic_status,
-)
-from rayqueue.net.addresses import format_address, format_addresses
-from rayqueue.net.connection import ClientConnection
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.health.model import HealthModel
+from rayqueue.health.poller import ProcessPoller, cluster_report, expected_processes
+from rayqueue.health.status import ClusterStatus, TopicStatus
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import DescribeGroupResponse
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.metrics import METRICS, ControllerMetrics, ProcessMetrics, Traffic
+from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
+from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
 from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
 from rayqueue.server.coordination.metadata import (
-    BrokerRecord,
     ClusterState,
-    CoordinatorRecord,
-    GroupActorRecord,
     ProducerIdsRecord,
     Record,
-    ReplicaActorRecord,
     describe_cluster,
 )
-from rayqueue.server.options import broker_name, coordinator_name, group_coordinator_name, replica_name
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 Responses = dict[Process, ProcessMetrics | None]
-_Registration = CoordinatorRecord | BrokerRecord | ReplicaActorRecord | GroupActorRecord
 
 # The pause between samples is the CPU time of the last sample times `PAUSE_FACTOR`, within these bounds.
 MIN_PAUSE_S = 2.0
@@ -81,7 +60,6 @@ PAUSE_FACTOR = 50
 SETTLE_S = 0.1
 SETTLE_FACTOR = 4
 MAX_AGE_S = 5.0
-CALL_TIMEOUT_S = 1.0
 
 TRAFFIC_WINDOW_S = 5.0
 GROUP_WINDOW_S = 30.0  # Several times the usual interval between commits.
@@ -102,7 +80,7 @@ class Sampler:
         self._published = asyncio.Event()
         self._wanted = asyncio.Event()
         self._view: MetadataView | None = None
-        self._connections: dict[Process, ClientConnection] = {}
+        self._poller = ProcessPoller(context.connector)
         self._timestamps: dict[RecordKey, int] = {}
         self._traffic = TrafficMeter()
         self._progress = ProgressMeter()
@@ -150,9 +128,9 @@ class Sampler:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(max(MIN_PAUSE_S, cpu_s * PAUSE_FACTOR), MAX_PAUSE_S)):
                         await self._wanted.wait()
-                        await asyncio.sleep(min(max(SETTLE_S, cpu_s * SETTLE_FACTOR), CALL_TIMEOUT_S))
+                        await asyncio.sleep(min(max(SETTLE_S, cpu_s * SETTLE_FACTOR), REPORT_TIMEOUT_S))
         finally:
-            self._close_connections(keep=())
+            self._poller.close()
 
     def _publish(self) -> None:
         self._version += 1
@@ -163,7 +141,7 @@ class Sampler:
 
     async def _take_sample(self) -> Sample:
         view = self._view = self._view or MetadataView(self._context)
-        self._close_connections(keep=view.processes)
+        self._poller.close(keep=view.processes)
         time_ms = wall_ms()
         polled = await asyncio.gather(*map(self._poll, view.processes))
         responses = dict(zip(view.processes, polled, strict=True))
@@ -195,7 +173,7 @@ class Sampler:
         )
 
     async def _poll(self, process: Process) -> ProcessMetrics | None:
-        metrics = await self._call(process, METRICS, Empty())
+        metrics = await self._poller.call(process, METRICS, Empty())
         if metrics is not None and metrics.replica is not None:
             self._traffic.add(process, metrics.replica.traffic, time.monotonic())
         return metrics
@@ -214,33 +192,12 @@ class Sampler:
             for start in range(0, len(wanted), MAX_SHORT_LIST):
                 batch = wanted[start : start + MAX_SHORT_LIST]
                 request = FindTimestampsRequest([TimestampQuery(*key) for key in batch])
-                if (response := await self._call(leader, FIND_TIMESTAMPS, request)) is None:
+                if (response := await self._poller.call(leader, FIND_TIMESTAMPS, request)) is None:
                     return
                 results = zip(batch, response.results, strict=True)
                 self._timestamps.update((key, result.timestamp) for key, result in results if not result.error)
 
         await asyncio.gather(*(look_up(leader, wanted) for leader, wanted in missing.items()))
-
-    async def _call(self, process: Process, api: Api[Request, Response], request: Request) -> Response | None:
-        """Sends a request to a process, and returns None if that fails."""
-        if not process.incarnation:
-            return None
-        connection = self._connections.get(process)
-        try:
-            if connection is None or connection.closed:
-                connection = self._connections[process] = await self._context.connector.connect(
-                    process.host, process.port, CALL_TIMEOUT_S, incarnation=process.incarnation
-                )
-            return await connection.call(api, request, CALL_TIMEOUT_S)
-        except RayQueueError as error:
-            log.debug("Failed to send the %s request to %s: %s", api.name, process.name, error)
-            if connection is not None:
-                connection.close()  # Requests must not pile up in a process that hangs.
-            return None
-
-    def _close_connections(self, keep: Iterable[Process]) -> None:
-        for process in self._connections.keys() - keep:
-            self._connections.pop(process).close()
 
 
 class MetadataView:
@@ -255,7 +212,7 @@ class MetadataView:
     def __init__(self, context: ConsoleContext) -> None:
         state, self._options = context.state, context.options
         self._metadata = describe_cluster(state, MetadataRequest(None), context.metadata_index, ("", 0), -1)
-        self.processes = _expected_processes(state)
+        self.processes = expected_processes(state)
         self.brokers = descriptions.describe_cluster(self._metadata).brokers
         self.topics = {topic.name: topic for topic in self._metadata.topics}
         self.topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
@@ -273,8 +230,7 @@ class MetadataView:
             if not state.is_online(one, broker_id)
         )
         self.offline_replicas = {broker.broker_id: offline[broker.broker_id] for broker in self.brokers}
-        # The result for the latest set of running processes, which rarely changes.
-        self._topic_statuses: tuple[set[str], list[TopicStatus], list[str]] | None = None
+        self._health = HealthModel(self._metadata)
 
     def logs(self, responses: Responses) -> descriptions.Logs:
         """Returns the leader's description of each partition, or the reason why there is none."""
@@ -305,96 +261,15 @@ class MetadataView:
         return groups, len(found) == len(shards)
 
     def status(self, responses: Responses) -> ClusterStatus:
-        """Returns what `rayqueue status` shows. It uses the responses and the sessions instead of asking Ray."""
-        controllers = [metrics.controller for metrics in responses.values() if metrics and metrics.controller]
-        controller = max(controllers, key=lambda one: one.epoch, default=None)
-        drains = {one.broker_id: one.drain.value for one in self._metadata.brokers if one.drain}
-        processes = {
-            process: _process_status(process, metrics, controller, drains) for process, metrics in responses.items()
-        }
-        by_actor = {f"{self._options.name}/{process.name}": one for process, one in processes.items()}
-        problems = process_problems(by_actor, {process.node_id for process in processes})
-        if controller is None:
-            problems.insert(0, "No active coordinator is responding, so the topics and leaders may be outdated.")
-        serving = {
-            process.incarnation
-            for process, one in processes.items()
-            if one.state == "running" and (controller is None or process.incarnation in controller.sessions)
-        }
-        status = ClusterStatus(
-            name=self._options.name,
-            cluster_id=self._metadata.cluster_id,
-            bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in self.brokers]),
-            needs_token=self._options.token is not None,
-            data_dir=self._options.data_dir,
-            coordinator_epoch=controller.epoch if controller else -1,
-            metadata_index=self._metadata.index,
-            processes=list(processes.values()),
-            voters=controller.voters if controller else [],
+        """Returns what `rayqueue status` shows."""
+        report = cluster_report({process: metrics and metrics.health for process, metrics in responses.items()})
+        options = self._options
+        return dataclasses.replace(
+            self._health.status(report),
+            name=options.name,
+            needs_token=options.token is not None,
+            data_dir=options.data_dir,
         )
-        if self._topic_statuses is None or self._topic_statuses[0] != serving:
-            status = dataclasses.replace(status, topics=[topic_status(one, serving) for one in self.topics.values()])
-            self._topic_statuses = serving, status.topics, drain_problems(status) + partition_problems(status)
-        _, topics, topic_problems = self._topic_statuses
-        problems += (controller.problems if controller else []) + topic_problems
-        return dataclasses.replace(status, topics=topics, problems=problems)
-
-
-def _expected_processes(state: ClusterState) -> list[Process]:
-    processes = []
-
-    def add(actor: str, role: str, member_id: int, slot: int, node_id: str, record: _Registration | None) -> None:
-        address = (record.incarnation, record.host, record.port) if record else ("", "", 0)
-        processes.append(Process(actor.removeprefix("/"), role, member_id, slot, node_id, *address))
-
-    for number, coordinator in sorted(state.coordinators.items()):
-        if number not in state.retiring:
-            add(coordinator_name("", number), "coordinator", number, -1, coordinator.node_id, coordinator)
-    group_brokers = state.group_brokers()
-    for broker in state.brokers_in_use():
-        number, node_id = broker.broker_id, broker.node_id
-        add(broker_name("", number), "broker", number, -1, node_id, broker)
-        for slot in range(broker.pool_size):
-            add(
-                replica_name("", number, slot),
-                "replica",
-                number,
-                slot,
-                node_id,
-                state.replica_actors.get((number, slot)),
-            )
-        if number in group_brokers:
-            add(group_coordinator_name("", number), "groups", number, -1, node_id, state.group_actors.get(number))
-    return processes
-
-
-def _process_status(
-    process: Process, metrics: ProcessMetrics | None, controller: ControllerMetrics | None, drains: dict[int, str]
-) -> ProcessStatus:
-    if metrics is not None:
-        state, problem = metrics.state, metrics.problem
-    elif controller is not None and process.incarnation in controller.sessions:
-        state, problem = "running", ""  # It is only slow, because it still sends heartbeats.
-    else:
-        state, problem = ("gone", "the process is not responding") if process.incarnation else ("starting", "")
-    is_coordinator = process.role == "coordinator"
-    return ProcessStatus(
-        role=process.role,
-        broker_id=-1 if is_coordinator else process.member_id,
-        slot=process.slot,
-        state=state,
-        problem=problem,
-        endpoint=format_address(process.host, process.port) if process.port else "",
-        pid=metrics.pid if metrics else 0,
-        node_id=process.node_id,
-        data_dir=metrics.directory if metrics else "",
-        log_file=metrics.log_file if metrics else "",
-        started_ms=metrics.started_ms if metrics else 0,
-        coordinator_id=process.member_id if is_coordinator else -1,
-        quorum_role=metrics.quorum_role if metrics else "",
-        drain=drains.get(process.member_id, "") if process.role == "broker" else "",
-        kafka_node_id=apis.node_id(process.member_id, process.slot) if process.role == "replica" else apis.NO_NODE,
-    )
 
 
 def _broker_sample(broker: BrokerDescription, responses: Responses, rates: dict[Process, Rates]) -> BrokerSample:

@@ -166,7 +166,7 @@ def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, l
     return {
         **asdict(broker.description),
         "log_bytes": broker.log_bytes,
-        "has_problem": any(process.state != "running" for process in processes),
+        "has_problem": any(process.state != "running" or process.disk_problem for process in processes),
         "topics": [
             {
                 "name": name,

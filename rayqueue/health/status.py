@@ -1,17 +1,35 @@
-"""The result of `rayqueue.status`, and its formatting as text and as JSON."""
+"""The result of `rayqueue.status`, and its formatting as text and as JSON. `model` decides what is a problem."""
 
 from __future__ import annotations
 
 import dataclasses
 import textwrap
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from rayqueue.protocol.controller import TopicInfo
-
 WIDTH = 100
+# A summary names this many partitions.
+MAX_LISTED = 5
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One reason why a cluster is not healthy.
+
+    Attributes:
+        subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"` or `"partitions"`.
+        description: What is wrong.
+        advice: How to fix it, or `""` if the description includes that.
+    """
+
+    subject: str
+    description: str
+    advice: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.description} {self.advice}".rstrip()
 
 
 @dataclass(frozen=True)
@@ -35,6 +53,7 @@ class ProcessStatus:
         quorum_role: For a coordinator, `"active"`, `"standby"`, or `"empty"` before the cluster has been created.
         drain: For a broker that is out of service, `"removing"`, `"draining"` or `"lost"`. Otherwise `""`.
         kafka_node_id: For a replica actor, the id by which Kafka clients know it. Otherwise -1.
+        disk_problem: The reason why the process cannot write to its directory, or `""`.
     """
 
     role: str
@@ -52,6 +71,15 @@ class ProcessStatus:
     quorum_role: str = ""
     drain: str = ""
     kafka_node_id: int = -1
+    disk_problem: str = ""
+
+    @property
+    def name(self) -> str:
+        """The name of the process in messages, such as `"broker 0 replica 1"`."""
+        if self.role == "coordinator":
+            return f"coordinator {self.coordinator_id}" if self.coordinator_id >= 0 else "coordinator"
+        suffix = {"broker": "", "replica": f" replica {self.slot}"}.get(self.role, f" {self.role}")
+        return f"broker {self.broker_id}{suffix}"
 
 
 @dataclass(frozen=True)
@@ -108,8 +136,8 @@ class PartitionStatus:
             return ""
         if self.removing and (suspect := [replica for replica in self.suspect if replica not in self.removing]):
             return (
-                f"waiting for the suspect replicas on brokers {_ids(suspect)} to recover, because brokers "
-                f"{_ids(self.removing)} may have the only good copy of some records"
+                f"waiting for the suspect replicas on brokers {format_ids(suspect)} to recover, because brokers "
+                f"{format_ids(self.removing)} may have the only good copy of some records"
             )
         if self.offline:
             return "waiting for the partition to have a leader"
@@ -117,7 +145,9 @@ class PartitionStatus:
             replica for replica in self.replicas if replica not in (*self.isr, *self.removing)
         ]
         return (
-            f"waiting for brokers {_ids(lagging)} to catch up" if lagging else "waiting for the replicas to be online"
+            f"waiting for brokers {format_ids(lagging)} to catch up"
+            if lagging
+            else "waiting for the replicas to be online"
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -173,10 +203,11 @@ class ClusterStatus:
         metadata_index: The next index in the metadata log.
         processes: All processes of the cluster.
         topics: All topics.
-        problems: One description for each problem. The list is empty if the cluster is healthy.
+        findings: The reasons why the cluster is not healthy. The list is empty if it is healthy.
         voters: The ids of the coordinators that vote in the metadata quorum.
         groups: The consumer groups, sorted by name. A very long list is truncated.
         more_groups: The number of groups that are not listed.
+        groups_error: The reason why the groups could not be listed, or `""`.
         console_url: The URL of the web console. It is `None` if the console is disabled or has not started yet, or if
             the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
     """
@@ -190,16 +221,22 @@ class ClusterStatus:
     metadata_index: int
     processes: list[ProcessStatus] = field(default_factory=list)
     topics: list[TopicStatus] = field(default_factory=list)
-    problems: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     voters: list[int] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     more_groups: int = 0
+    groups_error: str = ""
     console_url: str | None = None
+
+    @property
+    def problems(self) -> list[str]:
+        """The text of each finding."""
+        return [str(finding) for finding in self.findings]
 
     @property
     def healthy(self) -> bool:
         """Whether the cluster has no problems."""
-        return not self.problems
+        return not self.findings
 
     @property
     def headline(self) -> str:
@@ -270,7 +307,8 @@ class ClusterStatus:
         topics = [
             {"name": t.name, "typed": t.typed, "partitions": [p.to_dict() for p in t.partitions]} for t in self.topics
         ]
-        return {**dataclasses.asdict(self), "topics": topics, "healthy": self.healthy, **counts}
+        verdict = {"healthy": self.healthy, "problems": self.problems}
+        return {**dataclasses.asdict(self), "topics": topics, **verdict, **counts}
 
     def format(self, verbose: bool = False) -> str:
         """Format the status as text that fits 100 columns. A longer file path or address is not split.
@@ -296,7 +334,7 @@ class ClusterStatus:
         if verbose:
             fields["Metadata"] = f"index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}"
             if self.voters:
-                fields["Voters"] = f"coordinators {_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
+                fields["Voters"] = f"coordinators {format_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
         for label, value in fields.items():
             prefix = f"  {label:<19}"
             # The bootstrap servers stay on one line if they fit, so that they can be copied.
@@ -309,12 +347,14 @@ class ClusterStatus:
         lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
         if self.more_groups:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
+        if self.groups_error:
+            lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
         waits = [
             f"{t.name}-{p.partition}: {p.reassignment_wait}" for t in self.topics for p in t.partitions if p.reassigning
         ]
         if waits:
             lines += ["", "Reassignments:"]
-        for wait in waits if verbose else _abbreviate(waits):
+        for wait in waits if verbose else abbreviate(waits):
             lines += _wrap(wait, "  - ", "    ", break_long_words=True)
         if self.problems:
             lines += ["", "Problems:"]
@@ -344,7 +384,7 @@ class ClusterStatus:
             ("Log files", [(p, p.log_file) for p in self.processes if p.log_file]),
         ):
             if values:
-                lines += ["", f"{heading}:", *(f"  {_process_name(p):<19} {value}" for p, value in values)]
+                lines += ["", f"{heading}:", *(f"  {p.name:<19} {value}" for p, value in values)]
         return lines
 
     def _topic_summary(self) -> list[str]:
@@ -368,9 +408,9 @@ class ClusterStatus:
                 "none" if p.leader < 0 else f"{p.leader} (offline)" if p.offline else p.leader,
                 p.leader_epoch,
                 _replicas(p),
-                _ids(p.isr)
-                + (f" (eligible {_ids(p.elr)})" if p.elr else "")
-                + (f" (suspect {_ids(p.suspect)})" if p.suspect else ""),
+                format_ids(p.isr)
+                + (f" (eligible {format_ids(p.elr)})" if p.elr else "")
+                + (f" (suspect {format_ids(p.suspect)})" if p.suspect else ""),
             )
             for topic in self.topics
             for p in topic.partitions
@@ -378,120 +418,15 @@ class ClusterStatus:
         return _table(("TOPIC", "PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"), rows)
 
 
-def topic_status(topic: TopicInfo, serving: set[str]) -> TopicStatus:
-    """Describes a topic. `serving` contains the incarnations of the replica actors that are running."""
-    partitions = [
-        PartitionStatus(
-            partition.partition,
-            partition.leader,
-            partition.leader_epoch,
-            partition.replicas,
-            partition.isr,
-            offline=partition.leader < 0 or partition.incarnation not in serving,
-            elr=partition.elr,
-            adding=partition.adding,
-            removing=partition.removing,
-            suspect=partition.suspect,
-            min_isr=int(topic.configs["min.insync.replicas"]),
-            unclean=partition.unclean_epoch == partition.leader_epoch,
-        )
-        for partition in topic.partitions
-    ]
-    return TopicStatus(topic.name, topic.typed, partitions)
-
-
-def process_problems(processes: Mapping[str, ProcessStatus], nodes: Container[str]) -> list[str]:
-    """Describe each process that has a problem. Processes that were lost with a node share one message.
-
-    Args:
-        processes: The processes by actor name.
-        nodes: The IDs of the live Ray nodes.
-    """
-    lost: dict[str, list[str]] = {}
-    for p in processes.values():
-        if p.role in ("coordinator", "broker") and p.state == "gone" and p.node_id and p.node_id not in nodes:
-            lost.setdefault(p.node_id, []).append(_process_name(p))
-    problems = [
-        f"Lost node {node_id[:8]}, which ran {' and '.join(names)}. Restart Ray on that node, or replace the node."
-        for node_id, names in lost.items()
-    ]
-    for actor, p in processes.items():
-        if p.role == "console" or (p.role, p.state) == ("standby", "starting"):
-            continue  # The cluster does not need these processes to serve requests.
-        if p.state == "gone" and p.node_id in lost:
-            continue
-        if p.state != "running":
-            verb = "has" if p.state == "failed" else "is"
-            problems.append(f"{actor} {verb} {p.state}" + (f": {p.problem}" if p.problem else "."))
-        elif p.problem:
-            problems.append(f"{actor}: {p.problem}")
-    return problems
-
-
-def drain_problems(status: ClusterStatus) -> list[str]:
-    """Describe each broker that is out of service and has replicas that are not moving."""
-    problems = []
-    for broker in status.brokers:
-        partitions = [p for t in status.topics for p in t.partitions if broker.broker_id in p.replicas]
-        if broker.drain and (stuck := sum(broker.broker_id not in p.removing for p in partitions)):
-            problems.append(
-                f"Broker {broker.broker_id} is out of service ({broker.drain}), and {stuck} of its replicas have "
-                "not started to move. They need an online leader and another broker. If no broker is starting, add a "
-                "node or run 'rayqueue broker add'."
-            )
-    return problems
-
-
-def partition_problems(status: ClusterStatus) -> list[str]:
-    """Describe the partitions that have problems, with one message per kind of problem and the most severe first."""
-    kinds = (
-        ("Offline partitions", status.offline),
-        ("Partitions that may have lost acknowledged records in an unclean election", status.unclean),
-        ("Partitions below min.insync.replicas, which reject writes with acks=all", status.under_min_isr),
-        ("Under-replicated partitions", status.under_replicated),
-    )
-    problems = []
-    for label, partitions in kinds:
-        if partitions:
-            names = ", ".join(f"{topic}-{partition}" for topic, partition in partitions[:5])
-            problems.append(f"{label}: {names}" + (f" and {len(partitions) - 5} more" if len(partitions) > 5 else ""))
-    suspect = [_suspect_problem(t.name, p) for t in status.topics for p in t.partitions if p.suspect]
-    return problems + _abbreviate(suspect)
-
-
-def _suspect_problem(topic: str, partition: PartitionStatus) -> str:
-    problem = (
-        f"Partition {topic}-{partition.partition} has corrupt or missing data on brokers {_ids(partition.suspect)}."
-    )
-    if partition.leader in partition.suspect:
-        problem += (
-            f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Run "
-            "`rayqueue log salvage` on its directory, or stop it and run an unclean election. A replica that is out "
-            "of sync may still have the corrupt records intact."
-        )
-    elif partition.offline:
-        problem += " The data will be replicated again when another replica is the leader."
-    else:
-        problem += " The data is being replicated again from the leader."
-    return f"{problem} The reassignment is {partition.reassignment_wait}." if partition.reassigning else problem
-
-
-def _abbreviate(partition_lines: list[str]) -> list[str]:
-    """Keep the first five lines, and replace the others with their number."""
-    omitted = len(partition_lines) - 5
-    return partition_lines[:5] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
-
-
-def _process_name(process: ProcessStatus) -> str:
-    if process.role == "coordinator":
-        return f"coordinator {process.coordinator_id}" if process.coordinator_id >= 0 else "coordinator"
-    suffix = {"broker": "", "replica": f" replica {process.slot}"}.get(process.role, f" {process.role}")
-    return f"broker {process.broker_id}{suffix}"
+def abbreviate(partition_lines: list[str]) -> list[str]:
+    """Keeps the first few lines, and replaces the others with their number."""
+    omitted = len(partition_lines) - MAX_LISTED
+    return partition_lines[:MAX_LISTED] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
 
 
 def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
     state = (process.quorum_role or process.drain or process.state) if process.state == "running" else process.state
-    return _process_name(process), state, process.endpoint or "-", process.node_id[:8] or "-"
+    return process.name, state, process.endpoint or "-", process.node_id[:8] or "-"
 
 
 def _utc(timestamp_ms: int) -> str:
@@ -500,7 +435,8 @@ def _utc(timestamp_ms: int) -> str:
     return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _ids(ids: list[int]) -> str:
+def format_ids(ids: list[int]) -> str:
+    """Returns ids as a list with commas."""
     return ",".join(map(str, ids))
 
 

@@ -11,6 +11,7 @@ import msgspec
 
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.groups import DescribeGroupResponse
+from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
@@ -82,23 +83,8 @@ class DiskMetrics(msgspec.Struct, array_like=True):
     quarantined: int
 
 
-class ControllerMetrics(msgspec.Struct, array_like=True):
-    """What only the active coordinator knows.
-
-    Attributes:
-        sessions: The incarnations that have a session.
-        problems: The problems of the placement and of the quorum, as `rayqueue status` shows them.
-        voters: The ids of the coordinators that vote.
-    """
-
-    epoch: int
-    sessions: set[str]
-    problems: list[str]
-    voters: list[int]
-
-
 class ProcessMetrics(msgspec.Struct, array_like=True):
-    """The metrics of one process. The first attributes are those of `ProcessReport`.
+    """The metrics of one process.
 
     Attributes:
         loop_delay: The delays of a periodic timer on the event loop.
@@ -106,23 +92,15 @@ class ProcessMetrics(msgspec.Struct, array_like=True):
         requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
         replica: Only for a replica actor.
         disk: Only for a broker whose disk has responded.
-        controller: Only for the active coordinator.
         shards: For a group coordinator, the groups of each shard that it has loaded.
     """
 
-    state: str
-    problem: str
-    pid: int
-    directory: str
-    log_file: str
-    started_ms: int
-    quorum_role: str
+    health: ProcessHealth
     loop_delay: Histogram
     connections: dict[str, int]
     requests: dict[str, dict[str, Histogram]]
     replica: ReplicaMetrics | None = None
     disk: DiskMetrics | None = None
-    controller: ControllerMetrics | None = None
     shards: dict[int, list[DescribeGroupResponse]] = {}
 
 

@@ -13,6 +13,7 @@ import msgspec
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse
+from rayqueue.protocol.health import ControllerReport
 from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
 from rayqueue.server.coordination.placement import (
     CONSOLE_PORT_OFFSET,
@@ -161,34 +162,6 @@ class BrokerOptions(ActorOptions):
         return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * ports_per_broker + slot
 
 
-class ProcessReport(msgspec.Struct):
-    """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
-
-    Attributes:
-        role: "coordinator", "broker", "replica", "groups" or "console".
-        state: "starting", "waiting", "running" or "failed".
-        problem: Why the actor is not running, or a problem that it has although it is running.
-        error: The code of the error that corresponds to `problem`, or 0.
-        quorum_role: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
-        slot: The slot that a replica actor serves, or -1.
-    """
-
-    role: str
-    pid: int
-    incarnation: str
-    state: str
-    problem: str = ""
-    error: int = 0
-    host: str = ""
-    port: int = 0
-    node_id: str = ""
-    directory: str = ""
-    log_file: str = ""
-    started_ms: int = 0
-    quorum_role: str = ""
-    slot: int = -1
-
-
 class PlacementReport(msgspec.Struct, frozen=True):
     """The result of the placer's last round.
 
@@ -237,6 +210,7 @@ class ClusterOverview(msgspec.Struct):
         sessions: The incarnations of the brokers and replica actors that have a session.
         missing: The actors that should be running but are not ready, by name, each with the reason.
         placement: The placer's report.
+        controller: The facts that the health of the cluster depends on.
         console_broker: The broker whose node should run the console, or None if the console is disabled.
         console_url: The URL at which that console has registered, or None if it has never done so.
     """
@@ -251,6 +225,7 @@ class ClusterOverview(msgspec.Struct):
     sessions: set[str]
     missing: dict[str, str]
     placement: PlacementReport
+    controller: ControllerReport
     console_broker: int | None = None
     console_url: str | None = None
 

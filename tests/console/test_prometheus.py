@@ -145,5 +145,7 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
         wait_until(lambda: firing(prometheus) >= expected, description="the alerts")
         cluster.start_broker(2)
         wait_until(lambda: not firing(prometheus) & expected, description="the end of the alerts")
+        with cluster.full_disk(1):
+            wait_until(lambda: ("RayqueueDiskRejectsWrites", None) in firing(prometheus), description="the disk alert")
         groups = prometheus.get("/api/v1/rules").json()["data"]["groups"]
         assert {rule["health"] for group in groups for rule in group["rules"]} == {"ok"}

@@ -12,15 +12,12 @@ from rayqueue import admin
 from rayqueue.client.admin.descriptions import GroupSummary
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RequestTimeout
-from rayqueue.health.status import (
-    ClusterStatus,
-    GroupStatus,
-    PartitionStatus,
-    ProcessStatus,
-    TopicStatus,
-    partition_problems,
-    process_problems,
-)
+from rayqueue.health.model import partition_findings, process_findings
+from rayqueue.health.status import ClusterStatus, GroupStatus, PartitionStatus, ProcessStatus, TopicStatus
+
+
+def partition_problems(found: ClusterStatus) -> list[str]:
+    return [str(finding) for finding in partition_findings(found)]
 
 
 def status(*partitions: PartitionStatus) -> ClusterStatus:
@@ -68,25 +65,21 @@ def test_processes_on_a_lost_node_share_one_problem() -> None:
             role, broker, -1, state, "reason" * (state != "running"), "", 0, node_id, "", "", coordinator_id=coordinator
         )
 
-    processes = {
-        "c/coordinator-1": process("coordinator", 1, "gone", "lost"),
-        "c/broker-0": process("broker", 0, "gone", "lost"),
-        "c/broker-0/replica-0": process("replica", 0, "gone", "lost"),
-        "c/broker-1": process("broker", 1, "gone", "alive"),
-        "c/broker-2": process("broker", 2, "running", "alive"),
-        "c/broker-2/replica-0": process("replica", 2, "gone", "before"),  # The broker has moved to a new node.
-        "c/broker-2/replica-1": dataclasses.replace(process("replica", 2, "running", "alive"), problem="t-0: full"),
-        "c/broker-2/replica-2": process("standby", 2, "starting", "alive"),
-        "c/broker-2/replica-3": process("standby", 2, "gone", "alive"),
-    }
-    lost_node, *others = process_problems(processes, {"alive"})
-    assert "coordinator 1" in lost_node and "broker 0" in lost_node
-    assert [problem.split()[0].rstrip(":") for problem in others] == [
-        "c/broker-1",
-        "c/broker-2/replica-0",
-        "c/broker-2/replica-1",
-        "c/broker-2/replica-3",
+    processes = [
+        process("coordinator", 1, "gone", "lost"),
+        process("broker", 0, "gone", "lost"),
+        process("groups", 0, "gone", "lost"),
+        process("broker", 1, "gone", "alive"),
+        process("broker", 2, "running", "alive"),
+        process("groups", 2, "gone", "before"),  # The broker has moved to a new node.
+        dataclasses.replace(process("replica", 2, "running", "alive"), slot=1, problem="t-0: full"),
+        process("standby", 2, "gone", "alive"),
+        process("console", 2, "failed", "alive"),
     ]
+    lost_node, *others = map(str, process_findings(processes, {"lost", "before"}))
+    assert "coordinator 1" in lost_node and "broker 0" in lost_node
+    names = ["Broker 1 ", "Broker 2 groups", "Broker 2 replica 1"]
+    assert all(problem.startswith(name) for problem, name in zip(others, names, strict=True))
 
 
 class SlowAdmin:
@@ -128,13 +121,13 @@ def test_groups_after_the_deadline_have_no_lag(slow: None) -> None:
     assert {(one.state, one.members) for one in found.groups} == {("Stable", 2)}
 
 
-def test_failure_to_list_groups_is_a_problem(slow: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_list_groups_is_shown(slow: None, monkeypatch: pytest.MonkeyPatch) -> None:
     def time_out(_: SlowAdmin) -> list[GroupStatus]:
         raise RequestTimeout("The request timed out.")
 
     monkeypatch.setattr(SlowAdmin, "list_groups", time_out)
     found = admin.with_groups(with_groups_topic(), {})
-    assert found.groups == [] and len(found.problems) == 1
+    assert found.groups == [] and found.groups_error and found.groups_error in found.format()
 
 
 def test_suspect_replica_is_a_problem() -> None:

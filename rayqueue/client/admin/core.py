@@ -77,6 +77,8 @@ from rayqueue.format.schemas import (
     serialize_schema,
     typed_log_schema,
 )
+from rayqueue.health.model import HealthModel
+from rayqueue.health.status import ClusterStatus
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
     ALTER_CONFIG,
@@ -117,6 +119,7 @@ from rayqueue.protocol.groups import (
     ListGroupsRequest,
     OffsetCommitRequest,
 )
+from rayqueue.protocol.health import DESCRIBE_HEALTH, REPORT_TIMEOUT_S
 from rayqueue.protocol.replica import (
     DELETE_RECORDS,
     DESCRIBE_LOGS,
@@ -258,6 +261,12 @@ class AdminCore:
 
     async def describe_cluster(self) -> ClusterDescription:
         return descriptions.describe_cluster(await self._refresh())
+
+    async def describe_health(self) -> ClusterStatus:
+        # A broker may have to finish an earlier poll first, and each poll can wait for a process that hangs.
+        report = await self._bounded(self._metadata.call_broker(DESCRIBE_HEALTH, Empty(), wait_s=2 * REPORT_TIMEOUT_S))
+        index = max(self._change_index, report.controller.metadata_index if report.controller else -1)
+        return HealthModel(await self._bounded(self._metadata.refresh(None, index))).status(report)
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
         if partitions is None:

@@ -268,7 +268,13 @@ class ClusterMetadata:
         return await self.scheduler.with_timeout(operation, timeout)
 
     async def call_broker(
-        self, api: Api[Any, T], request: Any, *, accept: Callable[[T], None] | None = None, slow: bool = False
+        self,
+        api: Api[Any, T],
+        request: Any,
+        *,
+        accept: Callable[[T], None] | None = None,
+        slow: bool = False,
+        wait_s: float = 0.0,
     ) -> T:
         """Sends a request to one broker after another until one responds. Several brokers may execute it.
 
@@ -277,9 +283,10 @@ class ClusterMetadata:
             request: The request message.
             accept: Raises a retriable error if a response is not acceptable.
             slow: Whether a healthy broker can need more than a second, so that it gets all of `request.timeout.ms`.
+            wait_s: The additional time for which a healthy broker may wait for other processes, in seconds.
         """
         await self.bootstrap()
-        timeout = self.network.request_timeout if slow else SLOW_RESPONSE_S
+        timeout = self.network.request_timeout if slow else SLOW_RESPONSE_S + wait_s
 
         async def try_all() -> T:
             nonlocal timeout

@@ -80,6 +80,7 @@ class ReplicaContext:
         config: The cluster's settings.
         files: The file system of the logs.
         wall_clock: Returns the time since the epoch, in seconds.
+        on_write_failure: Called with the size in bytes and the error message of each append that the disk rejects.
 
     Attributes:
         throttle: The limit for replicas that a reassignment is adding, or None.
@@ -94,12 +95,14 @@ class ReplicaContext:
         config: BrokerConfig,
         files: FileSystem,
         wall_clock: Callable[[], float] = time.time,
+        on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
     ) -> None:
         self.broker_id = broker_id
         self.incarnation = incarnation
         self.config = config
         self.files = files
         self.wall_clock = wall_clock
+        self.on_write_failure = on_write_failure
         self.loop = asyncio.get_running_loop()
         self.throttle: TokenBucket | None = None
         self.cached_bytes = 0

@@ -852,8 +852,10 @@ class Partition:
         """Appends batches that the producer states already include, and returns their index entries."""
         try:
             entries = log.append(batches, wall_ms)
-        except StorageError:
+        except StorageError as error:
             self.producers.truncate(log.end_offset)
+            size = sum(len(batch.metadata) + len(batch.body) for batch in batches)
+            self._context.on_write_failure(size, str(error))
             raise
         context, config = self._context, self.config
         context.defer(context.cleanups, self._after_sends)

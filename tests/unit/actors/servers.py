@@ -13,7 +13,8 @@ from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.partition_replica import PartitionReplica
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.server.options import BrokerOptions, CoordinatorOptions, ProcessReport
+from rayqueue.protocol.health import ProcessReport
+from rayqueue.server.options import BrokerOptions, CoordinatorOptions
 from rayqueue.testing import wait_until
 from tests import raw_connection
 

@@ -1,0 +1,104 @@
+"""The facts from which `rayqueue.health` decides whether a cluster is healthy, and the RPCs that return them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from rayqueue.protocol.api import Api, Empty
+
+
+class Process(msgspec.Struct, array_like=True, frozen=True):
+    """A process that should be running according to the metadata.
+
+    Attributes:
+        name: The name of its actor within the cluster, such as "broker-0/replica-1".
+        role: "coordinator", "broker", "replica" or "groups". Ray also knows of "standby" and "console".
+        member_id: The id of the coordinator or the broker.
+        slot: The slot of a replica actor, or -1.
+        incarnation: The registered incarnation, or "" if the process has never registered.
+    """
+
+    name: str
+    role: str
+    member_id: int
+    slot: int
+    node_id: str
+    incarnation: str
+    host: str
+    port: int
+
+
+class ProcessReport(msgspec.Struct):
+    """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
+
+    `rayqueue status`, `rayqueue doctor` and the console all receive this struct. To show another fact about a process,
+    add a field, set it in `Actor.report`, and read it in `rayqueue.health.model`.
+
+    Attributes:
+        role: "coordinator", "broker", "replica", "groups" or "console".
+        state: "starting", "waiting", "running" or "failed".
+        problem: Why the actor is not running, or a problem that it has although it is running.
+        error: The code of the error that corresponds to `problem`, or 0.
+        quorum_role: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
+        slot: The slot that a replica actor serves, or -1.
+        disk_problem: Why the process cannot write to its directory, or "".
+    """
+
+    role: str
+    pid: int
+    incarnation: str
+    state: str
+    problem: str = ""
+    error: int = 0
+    host: str = ""
+    port: int = 0
+    node_id: str = ""
+    directory: str = ""
+    log_file: str = ""
+    started_ms: int = 0
+    quorum_role: str = ""
+    slot: int = -1
+    disk_problem: str = ""
+
+
+class ControllerReport(msgspec.Struct, array_like=True):
+    """What only the active coordinator knows.
+
+    Attributes:
+        metadata_index: The index of the next record in the metadata log.
+        sessions: The incarnations that have a session.
+        problems: The problems of the placement and of the quorum.
+        voters: The ids of the coordinators that vote.
+    """
+
+    epoch: int
+    metadata_index: int
+    sessions: set[str]
+    problems: list[str]
+    voters: list[int]
+
+
+class ProcessHealth(msgspec.Struct, array_like=True):
+    """The response of one process. Only the active coordinator sets `controller`."""
+
+    report: ProcessReport
+    controller: ControllerReport | None = None
+
+
+class ClusterReport(msgspec.Struct, array_like=True):
+    """The reports of all processes at one moment.
+
+    Attributes:
+        processes: Each process that should be running, with its report or with None if it did not respond.
+        controller: The report of the active coordinator, or None if none responded.
+    """
+
+    processes: list[tuple[Process, ProcessReport | None]]
+    controller: ControllerReport | None
+
+
+REPORT_HEALTH = Api(10_501, "ReportHealth", Empty, ProcessHealth, members_only=True)
+# A client sends this request to a broker, which sends `REPORT_HEALTH` to every process.
+DESCRIBE_HEALTH = Api(10_502, "DescribeHealth", Empty, ClusterReport)
+# The time that a process has to respond to a request for its health or its metrics.
+REPORT_TIMEOUT_S = 1.0
