@@ -225,6 +225,7 @@ class Actor(ABC, Generic[Options]):
             log_file=self.options.log_file,
             started_ms=self._started_ms,
             disk_problem=self.disk_probe.problem,
+            rejections=self.server.rejections.rejections(),
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:

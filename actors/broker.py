@@ -22,6 +22,7 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.health.poller import HealthService
+from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.groups import (
@@ -89,7 +90,7 @@ class Broker(BrokerActor):
         self._cluster = ClusterService(self)
         self._health = HealthService(self)
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
-        self.server.register(rpc.METADATA, self._handle_metadata)
+        self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
         self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
         serve_kafka_clients(self, self._cluster)
@@ -260,9 +261,12 @@ class Broker(BrokerActor):
         if not self.registered:
             raise BrokerNotAvailable(f"Broker {self.options.broker_id} is starting. Retry later.")
 
-    async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+    async def _handle_metadata(self, caller: ServerConnection, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         self._check_registered()
-        return await describe_or_create(request, self.options.config, self._describe, self._cluster.create_topics)
+        response = await describe_or_create(request, self.options.config, self._describe, self._cluster.create_topics)
+        if request.topics and len(response.topics) < len(request.topics):
+            caller.count_missing_topics([name for name in request.topics if name not in self.metadata.state.topics])
+        return response
 
     async def _describe(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)

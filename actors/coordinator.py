@@ -34,6 +34,7 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
     StorageError,
+    from_code,
 )
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
@@ -182,7 +183,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
         self.server.register(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
-            self.server.register(api, self.submit)
+            self.server.register_with_caller(api, self._handle_command)
         self.server.register_callback(rpc.HEARTBEAT, self._publisher.handle_heartbeat)
         self.server.register_callback(rpc.RAFT, self._handle_raft_message)
         self.start()
@@ -394,6 +395,14 @@ class Coordinator(Actor[CoordinatorOptions]):
             future.set_exception(response)
         else:
             future.set_result(response)
+
+    async def _handle_command(self, caller: ServerConnection, request: Any) -> Any:
+        response = await self.submit(request)
+        if isinstance(response, rpc.TopicsResponse):
+            for result in response.results:
+                if result.error:
+                    caller.count_rejection(result.name, from_code(result.error, result.message))
+        return response
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         return await describe_or_create(request, self.options.config, self.submit, self.submit)

@@ -7,6 +7,7 @@ import logging
 
 import msgspec
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.deployment import ray_actors
 from rayqueue.actors.deployment.jobs import on_cluster
 from rayqueue.actors.deployment.lifecycle import overview
@@ -56,9 +57,10 @@ def collect_status(name: str) -> ClusterStatus:
     lost_nodes = {process.node_id for process, _ in processes if process.node_id}
     lost_nodes -= {node.node_id for node in list_nodes()}
     if cluster is None:
-        return dataclasses.replace(HealthModel(None).status(ClusterReport(processes, None), lost_nodes), name=name)
+        status = HealthModel(None).status(ClusterReport(processes, None), wall_ms(), lost_nodes)
+        return dataclasses.replace(status, name=name)
     return dataclasses.replace(
-        HealthModel(cluster.metadata).status(ClusterReport(processes, cluster.controller), lost_nodes),
+        HealthModel(cluster.metadata).status(ClusterReport(processes, cluster.controller), wall_ms(), lost_nodes),
         name=name,
         needs_token=cluster.options.token is not None,
         data_dir=cluster.options.data_dir,

@@ -96,6 +96,14 @@ groups:
         annotations:
           summary: "Broker {{ $labels.broker }} has {{ $value | humanizePercentage }} of its disk space left."
 
+      - alert: RayqueueRequestsRejected
+        expr: sum by (job, topic, error) (rate(rayqueue_rejected_requests_total[5m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clients keep receiving {{ $labels.error }} for topic '{{ $labels.topic }}'."
+
       - alert: RayqueueProduceLatencyHigh
         expr: |
           histogram_quantile(0.99, sum by (job, process, le) (

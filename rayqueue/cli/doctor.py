@@ -221,6 +221,9 @@ def _check_health(status: ClusterStatus) -> Iterator[Check]:
         yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)
         if not findings:
             yield Check(subject, OK, passed[subject])
+    yield from (Check("rejected requests", WARN, one.summary, one.message) for one in status.rejections)
+    if not status.rejections:
+        yield Check("rejected requests", OK, "none recently")
 
 
 # The local machine

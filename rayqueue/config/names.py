@@ -15,6 +15,11 @@ INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, "__transaction_state"})
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 
 
+def is_topic_name(name: str) -> bool:
+    """Returns whether a string is a valid topic name."""
+    return name not in (".", "..") and _NAME.fullmatch(name) is not None
+
+
 def check_topic_name(name: str) -> None:
     """Raises `InvalidTopic` if the name is not a valid topic name. The rule is the same as in Kafka."""
     if not isinstance(name, str):

@@ -23,6 +23,7 @@ from rayqueue.console.sample import BrokerSample, Sample, add_known
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
+from rayqueue.net.rejections import MAX_TOPICS_PER_ERROR
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -335,6 +336,14 @@ RAYQUEUE_FAMILIES = (
             for protocol, by_name in metrics.requests.items()
             for name, durations in by_name.items()
         ),
+    ),
+    _process(
+        "rayqueue_rejected_requests_total",
+        "counter",
+        ("topic", "error"),
+        "Requests and produced batches of clients that were rejected, without routine errors such as a moved leader. "
+        f"The topic is empty for a request without one, and beyond {MAX_TOPICS_PER_ERROR} topics with the same error.",
+        lambda metrics: (((one.topic, one.error), one.count) for one in metrics.health.report.rejections),
     ),
     _replica(
         "rayqueue_fsync_duration_seconds",

@@ -265,7 +265,7 @@ class MetadataView:
         report = cluster_report({process: metrics and metrics.health for process, metrics in responses.items()})
         options = self._options
         return dataclasses.replace(
-            self._health.status(report),
+            self._health.status(report, wall_ms()),
             name=options.name,
             needs_token=options.token is not None,
             data_dir=options.data_dir,

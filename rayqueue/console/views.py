@@ -117,6 +117,7 @@ async def describe_overview(request: web.Request) -> web.Response:
             "healthy": sample.status.healthy,
             "health": sample.health,
             "problems": sample.status.problems,
+            "rejections": sample.status.rejections,
             "rates": sample.rates and sample.rates._asdict(),
             "lag": sample.lag,
             "lag_s": sample.lag_s,
@@ -247,6 +248,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "settings": list(describe_config(topic.info).values()),
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
             "history": sampler.history.topic(name),
+            "rejections": [rejection for rejection in sample.status.rejections if rejection.topic == name],
             "partition_page": _page(range(len(topic.info.partitions)), read_query(request, _Listing), describe),
         }
     )

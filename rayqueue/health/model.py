@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections import defaultdict
 from collections.abc import Container
+from operator import attrgetter
 
 from rayqueue.health.status import (
     MAX_LISTED,
@@ -16,17 +17,22 @@ from rayqueue.health.status import (
     Finding,
     PartitionStatus,
     ProcessStatus,
+    RejectionStatus,
     TopicStatus,
     abbreviate,
     format_ids,
 )
 from rayqueue.net.addresses import format_address, format_addresses
 from rayqueue.protocol.controller import MetadataResponse, TopicInfo
-from rayqueue.protocol.health import ClusterReport, ControllerReport, Process, ProcessReport
+from rayqueue.protocol.health import ClusterReport, ControllerReport, Process, ProcessReport, Rejection
 from rayqueue.protocol.kafka import apis
 
 # The cluster serves all requests without these processes.
 _OPTIONAL_ROLES = ("standby", "console")
+
+# A status lists the kinds of rejection that have occurred within this time, up to this number.
+RECENT_REJECTIONS_MS = 15 * 60_000
+MAX_REJECTIONS = 50
 
 _NO_COORDINATOR = Finding(
     "coordinator",
@@ -46,14 +52,16 @@ class HealthModel:
     def __init__(self, metadata: MetadataResponse | None) -> None:
         self._metadata = metadata or MetadataResponse("", -1, [], "", 0, -1, [])
         self._drains = {one.broker_id: one.drain.value for one in self._metadata.brokers if one.drain}
+        self._topic_names = {topic.name for topic in self._metadata.topics}
         # The result for the latest set of serving processes, which rarely changes.
         self._topics: tuple[set[str], list[TopicStatus], list[Finding]] | None = None
 
-    def status(self, report: ClusterReport, lost_nodes: Container[str] = ()) -> ClusterStatus:
+    def status(self, report: ClusterReport, now_ms: int, lost_nodes: Container[str] = ()) -> ClusterStatus:
         """Returns the status without the groups and without the fields that only the deployment knows.
 
         Args:
             report: The reports of the processes.
+            now_ms: The current time, in milliseconds since the epoch.
             lost_nodes: The Ray nodes that are known to be lost. They affect only the wording of the findings.
         """
         metadata, controller = self._metadata, report.controller
@@ -67,6 +75,7 @@ class HealthModel:
             coordinator_epoch=controller.epoch if controller else -1,
             metadata_index=metadata.index,
             processes=list(processes.values()),
+            rejections=self._recent_rejections(report, now_ms),
             voters=controller.voters if controller else [],
         )
         serving = {process.incarnation for process, one in processes.items() if one.state == "running"}
@@ -81,6 +90,20 @@ class HealthModel:
             *topic_findings,
         ]
         return dataclasses.replace(status, topics=topics, findings=findings)
+
+    def _recent_rejections(self, report: ClusterReport, now_ms: int) -> list[RejectionStatus]:
+        """Combines the counts of all processes. A topic that was missing and has been created needs no attention."""
+        kinds: defaultdict[tuple[str, str], list[Rejection]] = defaultdict(list)
+        for _, process_report in report.processes:
+            for one in process_report.rejections if process_report else ():
+                if not (one.is_missing_topic and one.topic in self._topic_names):
+                    kinds[one.topic, one.error].append(one)
+        recent = []
+        for (topic, error), rejections in kinds.items():
+            latest, count = max(rejections, key=attrgetter("time_ms")), sum(one.count for one in rejections)
+            if now_ms - latest.time_ms <= RECENT_REJECTIONS_MS:
+                recent.append(RejectionStatus(topic, error, count, latest.time_ms, latest.client, latest.message))
+        return sorted(recent, key=attrgetter("time_ms"), reverse=True)[:MAX_REJECTIONS]
 
     def _process_status(
         self, process: Process, report: ProcessReport | None, controller: ControllerReport | None

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 WIDTH = 100
-# A summary names this many partitions.
+# A summary names this many partitions or rejections.
 MAX_LISTED = 5
 
 
@@ -189,6 +189,34 @@ class GroupStatus:
     lag: int | None
 
 
+@dataclass(frozen=True)
+class RejectionStatus:
+    """The requests that the cluster has rejected with one error for one topic.
+
+    Attributes:
+        topic: The topic, or `""` for requests without a valid topic name and for topics beyond the limit of 32 for
+            each error and process.
+        error: The name of the error, such as `"RecordTooLarge"`.
+        count: The number of rejections since the processes started.
+        time_ms: The time of the latest rejection in milliseconds since the epoch.
+        client: The id and the address of the client that received it.
+        message: Its error message.
+    """
+
+    topic: str
+    error: str
+    count: int
+    time_ms: int
+    client: str
+    message: str
+
+    @property
+    def summary(self) -> str:
+        """The count, the topic, the error and the client in one line."""
+        topic = f" for topic {self.topic}" if self.topic else ""
+        return f"{self.count}{topic} with {self.error}, last at {_utc(self.time_ms)} from {self.client}"
+
+
 @dataclass(frozen=True, repr=False)
 class ClusterStatus:
     """The state of a cluster at one moment. Print it for a summary.
@@ -207,6 +235,8 @@ class ClusterStatus:
         voters: The ids of the coordinators that vote in the metadata quorum.
         groups: The consumer groups, sorted by name. A very long list is truncated.
         more_groups: The number of groups that are not listed.
+        rejections: The kinds of request that were rejected in the last 15 minutes, with the latest first. They do not
+            affect `healthy`, because their cause is usually in a client.
         groups_error: The reason why the groups could not be listed, or `""`.
         console_url: The URL of the web console. It is `None` if the console is disabled or has not started yet, or if
             the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
@@ -225,6 +255,7 @@ class ClusterStatus:
     voters: list[int] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     more_groups: int = 0
+    rejections: list[RejectionStatus] = field(default_factory=list)
     groups_error: str = ""
     console_url: str | None = None
 
@@ -356,6 +387,10 @@ class ClusterStatus:
             lines += ["", "Reassignments:"]
         for wait in waits if verbose else abbreviate(waits):
             lines += _wrap(wait, "  - ", "    ", break_long_words=True)
+        if self.rejections:
+            lines += ["", "Recently rejected requests:"]
+        for rejection in self.rejections if verbose else self.rejections[:MAX_LISTED]:
+            lines += _wrap(f"{rejection.summary}: {rejection.message}", "  - ", "    ", break_long_words=True)
         if self.problems:
             lines += ["", "Problems:"]
         for problem in self.problems:

@@ -33,6 +33,7 @@ from rayqueue.errors import (
 from rayqueue.net import framing
 from rayqueue.net.connection import Allocator, Connection
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
+from rayqueue.net.rejections import RejectionCounter
 from rayqueue.protocol.api import (
     FIRST_NATIVE_KEY,
     HANDSHAKE,
@@ -141,6 +142,7 @@ class Server:
             It is None if this process serves no Kafka clients.
         request_durations: The time from the arrival of a request to its response, by the name of the API.
         kafka_request_durations: The same for the requests of Kafka clients.
+        rejections: The rejected requests of the clients of both protocols.
     """
 
     def __init__(
@@ -169,6 +171,7 @@ class Server:
         self.open_kafka_session: Callable[[ServerConnection], FrameHandler] | None = None
         self.request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.kafka_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self.rejections = RejectionCounter()
         self._client_token = client_token
         self._member_token = member_token
         self._tls = tls
@@ -193,6 +196,16 @@ class Server:
         coroutine keeps running if the caller disconnects, so it must have its own deadline.
         """
         self.register_callback(api, partial(self._call_handler, api, handler))
+
+    def register_with_caller(
+        self, api: Api[Request, Response], handler: Callable[[ServerConnection, Request], Awaitable[Response]]
+    ) -> None:
+        """Adds an RPC like `register`, but passes the caller's connection to the handler."""
+
+        def call(connection: ServerConnection, correlation_id: int, request: Request, buffers: list[Buffer]) -> None:
+            self._call_handler(api, partial(handler, connection), connection, correlation_id, request, buffers)
+
+        self.register_callback(api, call)
 
     def register_callback(self, api: Api[Request, Any], callback: Callback[Request]) -> None:
         """Adds an RPC whose handler responds through the connection, at any time and any number of times.
@@ -408,8 +421,19 @@ class ServerConnection(Connection):
 
     def fail(self, correlation_id: int, error: RayQueueError) -> None:
         """Sends an error response. The connection stays open."""
+        self.count_rejection("", error)
         header = RESPONSE_HEADER.pack(correlation_id, error.code)
         self.write(framing.build_frame(header, str(error).encode(errors="replace")))
+
+    def count_rejection(self, topic: str, error: RayQueueError) -> None:
+        """Counts an error that a client receives. `topic` is "" if the error concerns no single topic."""
+        if self.principal is not Principal.MEMBER:  # A member that forwards a request counts the error itself.
+            self._server.rejections.add(self, topic, error)
+
+    def count_missing_topics(self, topics: list[str]) -> None:
+        """Counts a client's request for the metadata of topics that do not exist."""
+        if self.principal is not Principal.MEMBER:
+            self._server.rejections.add_missing_topics(self, topics)
 
     def request_started(self) -> None:
         """Counts a request that is answered later. The server stops reading from a client that has too many."""
@@ -484,6 +508,7 @@ class ServerConnection(Connection):
             # connection discards its input until the peer disconnects.
             self.fail(self._correlation_id, error)
         else:
+            self.count_rejection("", error)
             self.transport.close()  # Kafka's protocol has no response for such an error.
         self.closed = True
         self._release_memory()

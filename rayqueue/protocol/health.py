@@ -28,6 +28,28 @@ class Process(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
+class Rejection(msgspec.Struct, array_like=True, frozen=True):
+    """The requests that were rejected with one error for one topic.
+
+    Attributes:
+        topic: The topic, or "" for requests without a valid topic name and for topics beyond the limit of the counter.
+        error: The name of the error, such as "RecordTooLarge".
+        count: The number of rejections. Each rejected batch of a produce request counts.
+        time_ms: The time of the latest rejection, in milliseconds since the epoch.
+        client: The id and the address of the client that received it.
+        message: Its error message.
+        is_missing_topic: Whether it was a request for the metadata of a topic that did not exist.
+    """
+
+    topic: str
+    error: str
+    count: int
+    time_ms: int
+    client: str
+    message: str
+    is_missing_topic: bool = False
+
+
 class ProcessReport(msgspec.Struct):
     """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
 
@@ -42,6 +64,7 @@ class ProcessReport(msgspec.Struct):
         quorum_role: For a coordinator, "active", "standby", or "empty" if it belongs to no cluster yet.
         slot: The slot that a replica actor serves, or -1.
         disk_problem: Why the process cannot write to its directory, or "".
+        rejections: The requests of clients that the process has rejected.
     """
 
     role: str
@@ -59,6 +82,7 @@ class ProcessReport(msgspec.Struct):
     quorum_role: str = ""
     slot: int = -1
     disk_problem: str = ""
+    rejections: list[Rejection] = []
 
 
 class ControllerReport(msgspec.Struct, array_like=True):

@@ -6,14 +6,18 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+import confluent_kafka
+import pyarrow as pa
 import pytest
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 import rayqueue
 from rayqueue import aio
-from rayqueue.errors import StorageError
+from rayqueue.errors import InvalidReplicationFactor, StorageError, UnknownTopicOrPartition
 from rayqueue.health.status import ClusterStatus
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import FAILURE, Cli
+from tests.console.support import Api
 from tests.console.test_metrics import Monitored
 
 
@@ -45,6 +49,7 @@ def test_full_disk_is_reported_until_space_is_back(env: Monitored) -> None:
     with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(leader):
         assert isinstance(producer.produce("events", b"x").exception(), StorageError)
         assert not env.admin.describe_health().healthy
+        assert rejected(env) == {("events", "StorageError"): 1}
         assert_verdict(env, {"disks"})
         writable = [env.scrape().value("rayqueue_disk_writable", process=f"broker-{n}/replica-0") for n in (0, 1)]
         assert writable == [number != leader for number in (0, 1)]
@@ -71,3 +76,80 @@ def test_concurrent_requests_share_polls(env: Monitored) -> None:
         "rayqueue_request_duration_seconds_count", process="coordinator-0", request="ReportHealth"
     )
     assert polls < 20
+
+
+# Rejected requests
+
+
+def rejected(env: Monitored) -> dict[tuple[str, str], int]:
+    return {(one.topic, one.error): one.count for one in env.admin.describe_health().rejections}
+
+
+@pytest.mark.slow
+def test_missing_topic_of_a_kafka_producer_is_shown_until_it_is_created(env: Monitored) -> None:
+    producer = confluent_kafka.Producer({**env.servers, "client.id": "connector"})
+    producer.produce("orders", b"x")
+    wait_until(lambda: ("orders", "UnknownTopicOrPartition") in rejected(env))
+
+    checks = Cli(env.cluster.bootstrap_servers).json("doctor")["checks"]
+    (check,) = [check for check in checks if check["name"] == "rejected requests"]
+    assert check["result"] == "warn" and "connector" in check["found"] and "'orders'" in check["advice"]
+    assert env.scrape().total("rayqueue_rejected_requests_total", topic="orders", error="UnknownTopicOrPartition") >= 1
+    (shown,) = Api(env.cluster.console_url).get("/api/overview").json()["rejections"]
+    assert shown["message"] == check["advice"]
+
+    env.admin.create_topic("orders")
+    assert producer.flush(30) == 0
+    assert rejected(env) == {}
+
+
+def test_rejections_of_both_protocols_are_counted_once(env: Monitored) -> None:
+    env.admin.create_topic("typed", schema=pa.schema({"n": pa.int8()}))
+    env.admin.create_topic("keyed", config={"cleanup.policy": "compact"})
+    producer = confluent_kafka.Producer(env.servers)
+    producer.produce("typed", b'{"n": "text"}')  # The conversion rejects this record.
+    producer.produce("keyed", b"no key")  # The log rejects this one.
+    assert producer.flush(30) == 0
+    kafka = AdminClient(env.servers)
+    entry = ConfigEntry("retention.ms", "soon", incremental_operation=AlterConfigOpType.SET)
+    change = ConfigResource("topic", "keyed", incremental_configs=[entry])
+    for futures in (kafka.create_topics([NewTopic("kafka", 1, 9)]), kafka.incremental_alter_configs([change])):
+        assert all(future.exception(30) for future in futures.values())
+
+    with pytest.raises(InvalidReplicationFactor):
+        env.admin.create_topic("native", 1, 9)
+    with pytest.raises(UnknownTopicOrPartition):
+        env.admin.describe_topic("absent")
+
+    counts = rejected(env)
+    assert counts.pop(("absent", "UnknownTopicOrPartition")) >= 1
+    assert counts == {
+        ("typed", "InvalidRecord"): 1,
+        ("keyed", "InvalidRecord"): 1,
+        ("keyed", "ConfigError"): 1,
+        ("kafka", "InvalidReplicationFactor"): 1,
+        ("native", "InvalidReplicationFactor"): 1,
+    }
+    assert env.admin.describe_health().healthy
+
+
+@pytest.mark.slow
+def test_normal_operation_and_a_failover_reject_nothing(env: Monitored) -> None:
+    for _ in range(2):
+        env.admin.create_topic("events", 2, 2, config={"min.insync.replicas": 1}, exist_ok=True)
+    env.admin.create_topic("temporary")
+    env.admin.delete_topic("temporary")
+    with (
+        rayqueue.Producer(env.servers) as producer,
+        rayqueue.Consumer(env.servers, group_id="g", auto_offset_reset="earliest") as consumer,
+    ):
+        consumer.subscribe(["events"])
+        for restart in (True, False):
+            for partition in (0, 1):
+                producer.produce("events", b"x", partition=partition).result()
+                assert consumer.poll(30) is not None
+            consumer.commit()
+            if restart:
+                env.cluster.stop_broker(1)
+                env.cluster.start_broker(1)
+    assert rejected(env) == {}

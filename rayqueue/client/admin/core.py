@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
@@ -266,7 +267,8 @@ class AdminCore:
         # A broker may have to finish an earlier poll first, and each poll can wait for a process that hangs.
         report = await self._bounded(self._metadata.call_broker(DESCRIBE_HEALTH, Empty(), wait_s=2 * REPORT_TIMEOUT_S))
         index = max(self._change_index, report.controller.metadata_index if report.controller else -1)
-        return HealthModel(await self._bounded(self._metadata.refresh(None, index))).status(report)
+        metadata = await self._bounded(self._metadata.refresh(None, index))
+        return HealthModel(metadata).status(report, wall_ms())
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
         if partitions is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import itertools
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
@@ -30,6 +31,7 @@ from rayqueue.errors import (
     RequestTimeout,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
+    from_code,
 )
 from rayqueue.net.addresses import format_address
 from rayqueue.net.server import MAX_MESSAGE_BYTES
@@ -194,6 +196,7 @@ class AdminApis:
                 results[name] = self._describe_new_topic(specs[name], validate_only)
             elif result["error_code"] == TopicAlreadyExists.code:  # The native message names Python's arguments.
                 result["error_message"] = f"Topic {name!r} already exists."
+        _count_failures(request, results.items())
         return {"topics": [{"name": name, **result} for name, result in results.items()]}
 
     def _describe_new_topic(self, spec: rpc.TopicSpec, validate_only: bool) -> Message:
@@ -227,6 +230,7 @@ class AdminApis:
             results |= {key: {"name": name, **by_name[name]} for key, name in names.items()}
         except RayQueueError as error:
             results = dict.fromkeys(topics, _failure(error)) | results
+        _count_failures(request, ((names.get(key) or key[0] or "", result) for key, result in results.items()))
         return {"responses": [{"name": key[0], "topic_id": key[1], **result} for key, result in results.items()]}
 
     async def _create_partitions(self, request: KafkaRequest) -> Message:
@@ -242,6 +246,7 @@ class AdminApis:
             return (await calls.change_topics(rpc.CREATE_PARTITIONS, native))[name]
 
         results = await _apply_each(request.body["topics"], lambda topic: topic["name"], create)
+        _count_failures(request, results.items())
         return {"results": [{"name": name, **result} for name, result in results.items()]}
 
     def _describe_topic_partitions(self, request: KafkaRequest) -> Message:
@@ -353,6 +358,9 @@ class AdminApis:
             return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
 
         results = await _apply_each(request.body["resources"], _resource_key, alter)
+        _count_failures(
+            request, ((name if kind == Resource.TOPIC else "", one) for (kind, name), one in results.items())
+        )
         return {
             "responses": [
                 {"resource_type": kind, "resource_name": name, **result} for (kind, name), result in results.items()
@@ -437,6 +445,13 @@ def _failure(error: RayQueueError | rpc.NamedError) -> Message:
     if isinstance(error, rpc.NamedError):
         return {"error_code": error_code(error.error), "error_message": error.message}
     return {"error_code": error_code(error.code), "error_message": str(error)}
+
+
+def _count_failures(request: KafkaRequest, results: Iterable[tuple[str, Message]]) -> None:
+    """Counts the rejections among the results of a change. Each result comes with the name of its topic, or ""."""
+    failures = ((topic, result) for topic, result in results if result.get("error_code"))
+    for topic, result in itertools.islice(failures, MAX_SHORT_LIST):
+        request.connection.count_rejection(topic, from_code(result["error_code"], result["error_message"]))
 
 
 def _distinct(entries: list[Message], key: Callable[[Message], Key]) -> tuple[dict[Key, Message], dict[Key, Message]]:

@@ -51,6 +51,8 @@ class MetadataApis:
             if request.body.get("allow_auto_topic_creation", True):
                 errors = await self._create_missing([key for key in keys if isinstance(key, str)])
             topics = [self._describe_requested(key, errors) for key in keys]
+            if missing := [key for key in keys if isinstance(key, str) and key not in self._loader.state.topics]:
+                request.connection.count_missing_topics(missing)
         return {**_describe_nodes(self._loader.state), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:

@@ -27,6 +27,13 @@ class LocalPartitions:
         self.manager = manager
         self.metadata = metadata
 
+    def topic_name(self, key: str | bytes) -> str:
+        """Returns the name of the topic that a request identifies by its name or its id, or "" for an unknown id."""
+        if isinstance(key, str):
+            return key
+        topic = self.metadata.state.topics_by_id.get(key)
+        return topic.name if topic else ""
+
     def leader(self, key: str | bytes, index: int, leader_epoch: int = NO_EPOCH) -> tuple[Topic, Partition]:
         """Returns a partition that this process leads, and its topic.
 

@@ -18,6 +18,7 @@ from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
 from rayqueue.format.batches import int64_values, serialize_batch
 from rayqueue.format.schemas import timestamp_array
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
@@ -44,6 +45,12 @@ class _Append:
     partition: Partition
     source: KafkaBatch
     response: Message
+    connection: ServerConnection
+
+    def fail(self, error: RayQueueError) -> None:
+        """Sets and counts the error of the batch. Any thread may call it."""
+        _set_error(self.response, error)
+        self.connection.count_rejection(self.topic.name, error)
 
 
 # A batch that has been converted, with the arguments for `ReplicaManager.append`.
@@ -82,9 +89,10 @@ class ProduceApi:
                 raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
             batch = records.read_batch(entry["records"] or memoryview(b""))
             topic, partition = self._partitions.leader(key, entry["index"])
-            appends.append(_Append(topic, partition, batch, response))
+            appends.append(_Append(topic, partition, batch, response, request.connection))
         except RayQueueError as error:
             _set_error(response, error)
+            request.connection.count_rejection(self._partitions.topic_name(key), error)
         return response
 
     # Converting
@@ -109,7 +117,7 @@ class ProduceApi:
         converted, work = [], 0
         for append in appends:
             if work >= MAX_WORK_BYTES:
-                _set_error(append.response, RequestTimeout("The request was too large for this batch. Send it again."))
+                append.fail(RequestTimeout("The request was too large for this batch. Send it again."))
                 continue
             cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
             try:
@@ -120,7 +128,7 @@ class ProduceApi:
                 cost = max(cost, len(message), ipc.declared_decompressed_size(message))
                 converted.append((append, batch, message))
             except RayQueueError as error:
-                _set_error(append.response, error)
+                append.fail(error)
             work += cost
         return converted
 
@@ -135,7 +143,7 @@ class ProduceApi:
         def respond() -> None:
             for (append, _, _), result in zip(converted, delayed.results, strict=True):
                 if result.error:
-                    _set_error(append.response, from_code(result.error, result.message))
+                    append.fail(from_code(result.error, result.message))
                     continue
                 log = append.partition.log
                 append.response["base_offset"] = result.base_offset

@@ -22,6 +22,7 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
     StorageError,
+    from_code,
 )
 from rayqueue.format.batches import Entries, decode, unpack_entries
 from rayqueue.net import framing
@@ -58,7 +59,7 @@ class ProduceSession:
         self._server = server
         self._connection = connection
         self._is_member = connection.principal is Principal.MEMBER
-        self._in_flight: deque[tuple[int, DelayedProduce, float]] = deque()
+        self._in_flight: deque[tuple[int, DelayedProduce, float, rpc.ProduceRequest]] = deque()
         self._durations = server.request_durations[rpc.PRODUCE.name]
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
 
@@ -92,22 +93,30 @@ class ProduceSession:
             internal_topics_allowed=self._is_member,
             on_written=on_written,
         )
-        self._in_flight.append((correlation_id, delayed, started_s))
+        self._in_flight.append((correlation_id, delayed, started_s, request))
 
     def _respond(self) -> None:
         frames: list[Buffer] = []
         while self._in_flight and not self._in_flight[0][1].remaining:
-            correlation_id, delayed, started_s = self._in_flight.popleft()
+            correlation_id, delayed, started_s, request = self._in_flight.popleft()
             # This is `Histogram.observe`, without the cost of a call on the record path.
             duration_s = perf_counter() - started_s
             self._durations.counts[bisect_left(BUCKETS_S, duration_s)] += 1
             self._durations.sum_s += duration_s
             self._connection.request_finished()
+            if delayed.has_errors:
+                self._count_rejections(request, delayed.results)
             if delayed.acks != 0:
                 header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
                 frames += framing.build_frame(header, encode(rpc.ProduceResponse(delayed.results)))
         if frames:
             self._connection.write([b"".join(frames)])
+
+    def _count_rejections(self, request: rpc.ProduceRequest, results: list[rpc.ProduceResult]) -> None:
+        for batch, result in zip(request.batches, results, strict=True):
+            # A partition that is not here has moved or was deleted. The client finds that out from the metadata.
+            if result.error and (partition := self._manager.partitions.get((batch.topic_id, batch.partition))):
+                self._connection.count_rejection(partition.topic.name, from_code(result.error, result.message))
 
 
 class ReplicaApis:

@@ -129,13 +129,15 @@ class DelayedProduce:
     Attributes:
         results: One result for each batch. A result is final only when `remaining` is 0.
         remaining: The number of batches without an outcome.
+        has_errors: Whether a batch has failed.
     """
 
-    __slots__ = ("acks", "deadline_s", "on_complete", "remaining", "results")
+    __slots__ = ("acks", "deadline_s", "has_errors", "on_complete", "remaining", "results")
 
     def __init__(self, count: int, acks: int, deadline_s: float, on_complete: Callable[[], None]) -> None:
         self.results: list[Any] = [None] * count
         self.remaining = count
+        self.has_errors = False
         self.acks = acks
         self.deadline_s = deadline_s
         self.on_complete = on_complete
@@ -149,6 +151,7 @@ class DelayedProduce:
     def fail(self, index: int, error: RayQueueError) -> None:
         """Records that the batch at `index` has failed."""
         self.results[index] = ProduceResult(-1, -1, error.code, str(error))
+        self.has_errors = True
         self.complete()
 
 

@@ -4,6 +4,7 @@ import { trafficCharts } from "../chart.js";
 import { badge, card, empty, link, live, pageHeader, stat } from "../components.js";
 import { h, patch } from "../dom.js";
 import * as format from "../format.js";
+import { rejectionsCard } from "../rejections.js";
 import { groupUrl, topicUrl } from "../router.js";
 
 const ROLES = { leader: "Leader", follower: "Follower", lagging: "Out of sync", offline: "No leader" };
@@ -18,7 +19,7 @@ export function overviewPage(signal) {
   );
 
   function render(data) {
-    patch(summary, health(data), stats(data));
+    patch(summary, health(data), stats(data), rejectionsCard(data.rejections));
     patch(map, data.nodes.map(node));
     patch(timeline, events(data.events));
     charts.draw(data.history);

@@ -21,6 +21,7 @@ import {
 } from "../components.js";
 import { h, patch } from "../dom.js";
 import * as format from "../format.js";
+import { rejectionsCard } from "../rejections.js";
 import { groupUrl, navigate, parameters, topicUrl, update } from "../router.js";
 
 const badges = (topic) => [
@@ -112,7 +113,7 @@ const TABS = {
 };
 
 export function topicPage(name, signal) {
-  const [summary, details, actions] = [h("dl.stats"), h("div"), h("div.actions")];
+  const [summary, details, actions] = [h("dl.stats"), h("div.stack"), h("div.actions")];
   const charts = trafficCharts(signal);
 
   function render(topic) {
@@ -138,13 +139,14 @@ export function topicPage(name, signal) {
       stat("Consumed", format.rate(topic.records_out)),
       stat("Largest lag", format.number(topic.lag), format.count(topic.groups.length, "group")),
     );
-    patch(details, h("div.tabs", Object.entries(TABS).map(tab)), TABS[current].render(topic));
+    const tabs = h("div.tabs", Object.entries(TABS).map(tab));
+    patch(details, rejectionsCard(topic.rejections), card(null, tabs, TABS[current].render(topic)));
     charts.draw(topic.history);
   }
 
   return [
     pageHeader(name, { parent: link("/topics", "Topics"), actions }),
-    live(topicPath(name), render, [summary, charts.element, card(null, details)], signal),
+    live(topicPath(name), render, [summary, charts.element, details], signal),
   ];
 }
 
