@@ -102,7 +102,8 @@ def _write_json_lines(layout: StorageLayout, batches: Batches) -> Generator[byte
     """Writes the lines of `rayqueue topic consume --json`, which `rayqueue topic produce --json` can read."""
 
     def line(partition: int, offset: int, timestamp: int, row: dict[str, Any]) -> bytes:
-        content = {"key": row.get(layout.key_column), "value": row, "headers": []} if layout.typed else _untyped(row)
+        key = row[layout.key_column] if layout.key_column else None
+        content = {"key": key, "value": row, "headers": []} if layout.typed else _untyped(row)
         position = {"topic": layout.topic, "partition": partition, "offset": offset, "timestamp": timestamp}
         return encode_json(position | content) + b"\n"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
@@ -15,28 +16,39 @@ import pyarrow.compute as pc
 
 from rayqueue.console.records import StorageLayout
 from rayqueue.errors import ConfigError
-from rayqueue.format.column_types import ColumnType, flatten, is_text_or_bytes, list_lengths, validity
+from rayqueue.format.column_types import (
+    UUID,
+    ColumnType,
+    fixed_width_values,
+    flatten,
+    is_text_or_bytes,
+    list_lengths,
+    validity,
+)
 from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
 from rayqueue.format.schemas import binary_array
 
 Mask = npt.NDArray[np.bool_]
 ArrayTest = Callable[[pa.Array], Mask]
+LeafTest = Callable[[ColumnType, pa.Array], Mask]
 BatchTest = Callable[[pa.RecordBatch], Mask]
 
 MAX_CONDITIONS = 20
 
+_BYTES = ColumnType(pa.field("bytes", pa.binary()))
 _COMPARISONS = {"=": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", ">": "greater", ">=": "greater_equal"}
 # The characters in the text of a type. Converting a column to text is slow, and other searches cannot match it.
 _ALPHABETS = (
     (pa.types.is_integer, re.compile(r"[-\d]*")),
-    (pa.types.is_floating, re.compile(r"[-+.\de]*|nan|inf", re.IGNORECASE)),
+    (pa.types.is_floating, re.compile(r"[-.\de]*|[-nafity]*", re.IGNORECASE)),
     (pa.types.is_decimal, re.compile(r"[-.\d]*")),
     (pa.types.is_boolean, re.compile(r"[truefals]*", re.IGNORECASE)),
-    (
-        lambda kind: pa.types.is_temporal(kind) and not pa.types.is_interval(kind),
-        re.compile(r"[-:.\dTZ]*", re.IGNORECASE),
-    ),
+    (pa.types.is_interval, re.compile(r"[-\d,\[\]]*")),
+    (pa.types.is_temporal, re.compile(r"[-:.\dTZPS]*", re.IGNORECASE)),
+    (pa.types.is_fixed_size_binary, re.compile(r"[-\da-f]*", re.IGNORECASE)),  # Only a UUID is converted.
 )
+_NUMBER = re.compile(r"-?\d+(\.\d+)?(e[-+]?\d+)?", re.IGNORECASE | re.ASCII)
+_SHORT_JSON_ESCAPES = dict(zip('"\\/\b\f\n\r\t', '"\\/bfnrt', strict=True))
 
 
 class Condition(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,7 +57,7 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         field: What to test. "text" is the key, the value and the headers, or every column of a typed topic.
         name: The name of the header or the column. Dots select the fields of a struct.
-        op: The operator. "contains" ignores case.
+        op: The operator. "contains" ignores case, and also finds the text if it is written with JSON's escapes.
         value: The text to look for. For a comparison with a column, it is a value in the column's JSON form.
     """
 
@@ -79,7 +91,7 @@ class RecordFilter:
         for condition in conditions:
             try:
                 if condition.op == "regex":  # Arrow compiles the expression only if there is a value to test.
-                    _text_test(condition)(binary_array([b""]))
+                    _text_test(condition)(_BYTES, binary_array([b""]))
                 self._tests.append(test := _compile(layout, condition))
                 test(empty)
             except pa.ArrowException as error:
@@ -100,9 +112,9 @@ def _compile(layout: StorageLayout, condition: Condition) -> BatchTest:
     if field == "text" or (field == "value" and layout.typed):
         if condition.op not in ("contains", "regex", "="):
             raise ConfigError(f"A search in all columns supports contains, regex and =, not {condition.op}.")
-        names = [name for name, column in layout.declared.items() if column.tensor is None]
+        columns = {name: column for name, column in layout.declared.items() if column.tensor is None}
         test = partial(_any_leaf, _text_test(condition))
-        return lambda batch: _any([test(batch.column(name)) for name in names], batch.num_rows)
+        return lambda batch: _any([test(one, batch.column(name)) for name, one in columns.items()], batch.num_rows)
     if field == "header":
         if layout.typed:
             raise ConfigError(f"Topic {layout.topic!r} is typed, so its records have no headers.")
@@ -114,17 +126,27 @@ def _compile(layout: StorageLayout, condition: Condition) -> BatchTest:
 
 
 def _column_test(layout: StorageLayout, name: str, condition: Condition) -> BatchTest:
-    first, *path = [name] if name in layout.declared else name.split(".")
-    column = layout.declared.get(first)
-    for part in path:
-        fields = column.children if column and pa.types.is_struct(column.storage) else []
-        column = next((child for child in fields if child.field.name == part), None)
-    if column is None:
+    found = _find_field(list(layout.declared.values()), name)
+    if found is None:
         raise ConfigError(
             f"Topic {layout.topic!r} has no column {name!r}. Its columns are {', '.join(layout.declared)}."
         )
-    test = _value_test(column, condition)
-    return lambda batch: test(pc.struct_field(batch.column(first), path) if path else batch.column(first))
+    (first, *path), column = found
+    first_name, test = list(layout.declared)[first], _value_test(column, condition)
+    return lambda batch: test(pc.struct_field(batch.column(first_name), path) if path else batch.column(first_name))
+
+
+def _find_field(fields: list[ColumnType], name: str) -> tuple[list[int], ColumnType] | None:
+    """Returns the positions that lead to a nested field, and its type. The names on the way can contain dots too."""
+    for index, field in enumerate(fields):
+        if field.field.name == name:
+            return [index], field
+    for index, field in enumerate(fields):
+        prefix = f"{field.field.name}."
+        is_parent = pa.types.is_struct(field.storage) and name.startswith(prefix)
+        if is_parent and (found := _find_field(field.children, name.removeprefix(prefix))):
+            return [index, *found[0]], found[1]
+    return None
 
 
 def _header_test(condition: Condition) -> BatchTest:
@@ -132,7 +154,7 @@ def _header_test(condition: Condition) -> BatchTest:
     # A record satisfies "null" if it has no such header with a value.
     is_negated = condition.op == "null"
     positive = msgspec.structs.replace(condition, op="not_null") if is_negated else condition
-    test_value = _value_test(ColumnType(pa.field("header", pa.binary())), positive)
+    test_value = _value_test(_BYTES, positive)
     name = binary_array([condition.name.encode()])[0]
 
     def test(batch: pa.RecordBatch) -> Mask:
@@ -151,11 +173,18 @@ def _value_test(column: ColumnType, condition: Condition) -> ArrayTest:
         is_negated = condition.op == "null"
         return lambda array: _to_mask(array.is_valid()) != is_negated
     if condition.op not in _COMPARISONS:
-        return partial(_any_leaf, _text_test(condition))
+        return partial(_any_leaf, _text_test(condition), column)
     function, value = _COMPARISONS[condition.op], _parse_value(column, condition.value)
+    if pa.types.is_floating(column.storage) and condition.op in ("=", "!=") and _is_nan(value):
+        # Arrow considers NaN different from itself.
+        return lambda array: validity(array) & (_to_mask(pc.is_nan(array.cast(pa.float64()))) == (condition.op == "="))
     if pa.types.is_float16(column.storage):  # Arrow cannot compare these.
         return lambda array: _to_mask(pc.call_function(function, [array.cast(pa.float32()), value.cast(pa.float32())]))
     return lambda array: _to_mask(pc.call_function(function, [array, value]))
+
+
+def _is_nan(value: pa.Scalar) -> bool:
+    return value.is_valid and math.isnan(value.cast(pa.float64()).as_py())
 
 
 def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
@@ -171,47 +200,91 @@ def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
     raise ConfigError(f"The filter has an invalid value. {errors[1] if errors[1].path else errors[0]}")
 
 
-def _text_test(condition: Condition) -> ArrayTest:
+def _text_test(condition: Condition) -> LeafTest:
     """Returns a test of the text of an array without children."""
     op, pattern = condition.op, condition.value
     # Searching without regard to case takes several times as long, so it is only done if there are letters.
     ignore_case = pattern.lower() != pattern.upper()
     whole = binary_array([pattern.encode()]).cast(pa.string())[0]
+    escaped = _escaped_regex(pattern) if op == "contains" else None
+    # A browser writes some floats differently from JSON, such as 1e+21 for 1e21 and 5 for 5.0.
+    number = float(pattern) if op != "regex" and _NUMBER.fullmatch(pattern) else None
 
-    def test(array: pa.Array) -> Mask:
-        text = _to_text(array, None if op == "regex" else pattern)
+    def test_text(column: ColumnType, array: pa.Array) -> Mask:
+        text = _to_text(column, array, None if op == "regex" else pattern)
         if text is None:
             return np.zeros(len(array), np.bool_)
         if op == "regex":
             return _to_mask(pc.match_substring_regex(text, pattern))
         if op == "=":
             return _to_mask(pc.equal(text, whole))
+        if escaped is not None and is_text_or_bytes(array.type):
+            return _to_mask(pc.match_substring_regex(text, escaped, ignore_case=True))
         return _to_mask(pc.match_substring(text, pattern, ignore_case=ignore_case))
+
+    def test(column: ColumnType, array: pa.Array) -> Mask:
+        if number is None or not pa.types.is_floating(array.type):
+            return test_text(column, array)
+        values = fixed_width_values(array, np.dtype(f"f{array.type.byte_width}"))
+        with np.errstate(over="ignore"):
+            is_equal = (values == values.dtype.type(number)) & np.isfinite(values) & validity(array)
+        return is_equal | test_text(column, array)
 
     return test
 
 
-def _to_text(array: pa.Array, substring: str | None) -> pa.Array | None:
-    """Returns the values as strings, or None if they cannot contain the substring. Bytes are not validated."""
+def _escaped_regex(text: str) -> str | None:
+    """Returns a regular expression for a text in which any character may be written with one of JSON's escapes.
+
+    Many encoders escape quotes, slashes or everything beyond ASCII. None of them escapes an ASCII letter, a digit or
+    one of a few other characters, so the result is None if the text has only those.
+    """
+
+    def is_plain(character: str) -> bool:
+        return character.isascii() and (character.isalnum() or character in " -_.,:")
+
+    def spellings(character: str) -> str:
+        options = [f"\\x{{{ord(character):x}}}"]
+        if character in _SHORT_JSON_ESCAPES:
+            options.append(f"\\\\\\x{{{ord(_SHORT_JSON_ESCAPES[character]):x}}}")
+        for variant in dict.fromkeys((character, character.lower(), character.upper())):
+            if len(variant) == 1 and not is_plain(character):
+                units = variant.encode("utf-16-be").hex(" ", 2).split()
+                options.append("".join(f"\\\\u{unit}" for unit in units))
+        return f"(?:{'|'.join(options)})"
+
+    return None if all(map(is_plain, text)) else "".join(map(spellings, text))
+
+
+def _to_text(column: ColumnType, array: pa.Array, substring: str | None) -> pa.Array | None:
+    """Returns the values as the console shows them, or None if they cannot contain the substring.
+
+    Bytes are returned as they are, without validation.
+    """
     kind = array.type
-    if is_text_or_bytes(kind):
+    if is_text_or_bytes(kind) and column.extension != UUID:
         return array.cast(pa.large_binary()).view(pa.large_string())
     alphabet = next((alphabet for applies, alphabet in _ALPHABETS if applies(kind)), None)
     if alphabet is None or (substring is not None and not alphabet.fullmatch(substring)):
         return None
-    if not pa.types.is_timestamp(kind):
+    # For these types, Arrow writes the JSON form much faster.
+    if pa.types.is_integer(kind) or pa.types.is_boolean(kind) or pa.types.is_date32(kind):
         return array.cast(pa.string())
-    text = pc.replace_substring(array.view(pa.timestamp(kind.unit)).cast(pa.string()), " ", "T")
-    return text if kind.tz is None else pc.utf8_replace_slice(text, 64, 64, "Z")
+    if pa.types.is_timestamp(kind):
+        text = pc.replace_substring(array.view(pa.timestamp(kind.unit)).cast(pa.string()), " ", "T")
+        return text if kind.tz is None else pc.utf8_replace_slice(text, 64, 64, "Z")
+    name = column.field.name
+    values = (row[name] for row in JsonRows([column]).write([array]))
+    texts = [None if value is None else encode_json(value).strip(b'"') for value in values]
+    return binary_array(texts).view(pa.string())
 
 
-def _any_leaf(test: ArrayTest, array: pa.Array) -> Mask:
+def _any_leaf(test: LeafTest, column: ColumnType, array: pa.Array) -> Mask:
     """Returns for each row whether its value, or any value that is nested in it, passes a test."""
-    if pa.types.is_struct(array.type):
-        return _any([_any_leaf(test, child) for child in flatten(array)], len(array))
-    if pa.types.is_nested(array.type):
-        return _any_item(array, _any_leaf(test, flatten(array)[0]))
-    return test(array)
+    if not pa.types.is_nested(array.type):
+        return test(column, array)
+    masks = [_any_leaf(test, *child) for child in zip(column.children, flatten(array), strict=True)]
+    return _any(masks, len(array)) if pa.types.is_struct(array.type) else _any_item(array, masks[0])
 
 
 def _any_item(lists: pa.Array, items: Mask) -> Mask:

@@ -18,7 +18,7 @@ from aiohttp import web
 from prometheus_client import Metric, generate_latest
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin.descriptions import GroupOffset
+from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.console.sample import BrokerSample, Sample, add_known
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.health.status import PartitionStatus
@@ -120,11 +120,11 @@ def _offset(name: str, help: str, value: Callable[[GroupOffset], float | None]) 
     return Family(name, "gauge", ("consumergroup", "topic", "partition"), help, rows)
 
 
-def _subscription(name: str, help: str, value: Callable[[list[GroupOffset]], float | None]) -> Family:
+def _subscription(name: str, help: str, value: Callable[[GroupDescription, list[GroupOffset]], float | None]) -> Family:
     def rows(sample: Sample) -> Rows:
         for group_id, group in sample.groups.items():
             for topic, offsets in itertools.groupby(group.description.offsets, attrgetter("topic")):
-                yield (group_id, topic), value(list(offsets))
+                yield (group_id, topic), value(group.description, list(offsets))
 
     return Family(name, "gauge", ("consumergroup", "topic"), help, rows)
 
@@ -162,9 +162,21 @@ def _traffic(attribute: str, help: str) -> Family:
     return Family(f"rayqueue_{attribute}_total", "counter", ("broker", "process", "topic"), help, rows)
 
 
-def _largest_lag_s(offsets: list[GroupOffset]) -> float | None:
-    known = [offset.lag_s for offset in offsets if offset.lag_s is not None]
-    return max(known) if len(known) == len(offsets) else None
+def _largest_lag_s(group: GroupDescription, offsets: list[GroupOffset]) -> float | None:
+    """Returns how far a group is behind in one topic, according to the partitions in which its position is known.
+
+    Without a committed offset in the log, a consumer may be waiting at the end, where a Kafka client commits nothing.
+    """
+    is_read = any(offset.member_id for offset in offsets) or any(
+        offsets[0].topic in one.topics for one in group.members
+    )
+    if (group.members and not is_read) or any(offset.lag_s is None for offset in offsets):
+        return None
+    return max((offset.lag_s or 0.0 for offset in offsets if _has_position(offset)), default=None)
+
+
+def _has_position(offset: GroupOffset) -> bool:
+    return offset.committed is not None and offset.start is not None and offset.committed >= offset.start
 
 
 def _quarantined_replicas(sample: Sample) -> Rows:
@@ -319,11 +331,12 @@ RAYQUEUE_FAMILIES = (
     _subscription(
         "rayqueue_consumergroup_lag_records",
         "Total lag of the group in the topic.",
-        lambda offsets: add_known(offset.lag for offset in offsets),
+        lambda _, offsets: add_known(offset.lag for offset in offsets),
     ),
     _subscription(
         "rayqueue_consumergroup_lag_seconds",
-        "Age of the oldest record of the topic that the group has not committed, or 0 without lag.",
+        "Age of the oldest record of the topic that the group has not committed, or 0 without lag. Partitions without "
+        "a committed offset in the log do not count, and neither does a topic that the members no longer read.",
         _largest_lag_s,
     ),
     _process(

@@ -7,7 +7,7 @@ memory limit and can be killed, so that no query takes the metrics down. It also
 from __future__ import annotations
 
 import asyncio
-import importlib.util
+import importlib.metadata
 import logging
 import os
 import sys
@@ -26,7 +26,8 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 MAX_CONCURRENT_QUERIES = 2
-NOT_INSTALLED = "Queries need DuckDB. Run `pip install 'rayqueue[query]'` on the nodes of the brokers."
+# In earlier versions, a statement can make DuckDB read any address of its process. pyproject.toml has the same bound.
+MIN_DUCKDB_MAJOR = 2
 
 _SLOTS = web.AppKey("query slots", asyncio.Semaphore)
 
@@ -43,24 +44,35 @@ def setup(app: web.Application) -> None:
     app.add_routes(routes)
 
 
-def _has_duckdb() -> bool:
-    return importlib.util.find_spec("duckdb") is not None
+def _duckdb_problem() -> str:
+    """Returns the reason why queries are unavailable, or ""."""
+    try:
+        version = importlib.metadata.version("duckdb")
+    except importlib.metadata.PackageNotFoundError:
+        found = "it is not installed"
+    else:
+        if int(version.partition(".")[0]) >= MIN_DUCKDB_MAJOR:
+            return ""
+        found = f"version {version} is installed"
+    return (
+        f"Queries need DuckDB {MIN_DUCKDB_MAJOR}.0 or later, but {found}. Run `pip install 'rayqueue[query]'` on the "
+        "nodes of the brokers."
+    )
 
 
 @routes.get("/api/query")
 async def describe_queries(request: web.Request) -> web.Response:
     """Returns whether queries are available, and their limits."""
-    available = _has_duckdb()
-    message = "" if available else NOT_INSTALLED
-    return json_response({"available": available, "message": message, "max_rows": MAX_ROWS, "timeout_s": TIMEOUT_S})
+    message = _duckdb_problem()
+    return json_response({"available": not message, "message": message, "max_rows": MAX_ROWS, "timeout_s": TIMEOUT_S})
 
 
 @routes.post("/api/topics/{topic}/query")
 @not_a_write
 async def run_query(request: web.Request) -> web.Response:
     """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
-    if not _has_duckdb():
-        raise web.HTTPNotImplemented(text=NOT_INSTALLED)
+    if problem := _duckdb_problem():
+        raise web.HTTPNotImplemented(text=problem)
     sql, selection = (await read_body(request, _Statement)).sql, read_query(request, Selection)
     query = QueryRequest(request.app[CONTEXT].client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
     slots = request.app[_SLOTS]

@@ -24,8 +24,9 @@ import pyarrow as pa
 from rayqueue.client.values.decoding import to_storage
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.records import preview_cell, small_slices
+from rayqueue.console.sql_table import SqlTable
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.column_types import UUID, ColumnType
+from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import JsonRows, encode_json
 
 MAX_ROWS = 1_000
@@ -48,7 +49,7 @@ _DUCKDB_SETTINGS: dict[str, Any] = {
 # Most keys and values are text or JSON. The text columns are null where the bytes are not UTF-8.
 _UNTYPED_COLUMNS = """
     "partition", "offset", "timestamp", try(decode(key)) AS key, try(decode(value)) AS value,
-    list_transform(map_entries(headers), lambda h: {name: h.key, value: try(decode(h.value))}) AS headers,
+    list_transform(headers, lambda h: {name: h.key, value: try(decode(h.value))}) AS headers,
     key AS key_bytes, value AS value_bytes
 """
 
@@ -75,6 +76,7 @@ class RecordSource:
 
     Attributes:
         layout: The topic's columns.
+        table: The columns as DuckDB sees them.
         schema: The columns of the stream. The caller can remove some.
         scanned: The number of records that have been read.
         error: The error that has ended a scan. DuckDB would reduce it to text.
@@ -84,7 +86,8 @@ class RecordSource:
         self._settings = request.settings
         with closing(TopicReader(request.settings)) as reader:
             self.layout, self._offsets, self._filter = reader.select(request.topic, request.selection)
-        self.schema = self.layout.table_schema.remove(0)
+        self.table = SqlTable(self.layout)
+        self.schema = self.table.schema
         self.scanned = 0
         self.error: RayQueueError | None = None
 
@@ -99,7 +102,7 @@ class RecordSource:
             with closing(TopicReader(self._settings)) as reader, closing(reader.batches(self._offsets)) as batches:
                 for batch in batches:
                     self.scanned += batch.num_rows
-                    yield self._filter.apply(batch).select(self.schema.names)
+                    yield self.table.convert(self._filter.apply(batch)).select(self.schema.names)
         except RayQueueError as error:
             self.error = error
             raise
@@ -127,12 +130,13 @@ def run(request: QueryRequest) -> dict[str, Any]:
         columns = [{"name": name, "type": str(kind)} for name, kind, *_ in result.description]
         rows, truncated = _first_rows(pa.RecordBatchReader.from_stream(result.limit(MAX_ROWS + 1)))
     except (duckdb.Error, pa.ArrowException, OSError) as error:
-        raise source.error or ConfigError(str(error)) from error
+        raise source.error or ConfigError("\n".join([str(error), *source.table.notes])) from error
     elapsed_ms = round(1000 * (time.monotonic() - started_s))
     return {
         "columns": columns,
         "rows": rows,
         "truncated": truncated,
+        "notes": source.table.notes,
         "scanned": source.scanned,
         "elapsed_ms": elapsed_ms,
     }
@@ -146,14 +150,13 @@ def _create_views(connection: Any, source: RecordSource) -> None:
         try:
             connection.from_arrow(pa.RecordBatchReader.from_batches(pa.schema([field]), []).__arrow_c_stream__())
         except duckdb.NotImplementedException:
+            source.table.notes.append(f"{field.name!r} is left out, because DuckDB cannot read its type.")
             return False
         return True
 
     source.schema = pa.schema(filter(is_supported, source.schema))
     connection.register("the stored records", source)
-    uuids = [_quote(name) for name, column in source.layout.declared.items() if column.extension == UUID]
-    replaced = f" REPLACE ({', '.join(f'{name}::UUID AS {name}' for name in uuids)})" if uuids else ""
-    columns = f"*{replaced}" if source.layout.typed else _UNTYPED_COLUMNS
+    columns = "*" if source.layout.typed else _UNTYPED_COLUMNS
     for name in (TABLE, source.layout.topic):
         connection.execute(f'CREATE OR REPLACE VIEW {_quote(name)} AS SELECT {columns} FROM "the stored records"')
 

@@ -279,3 +279,20 @@ def test_read_only_console_with_a_token_needs_a_login_and_offers_no_changes(open
         expect(page.get_by_role("button", name="Delete")).to_have_count(0)
         click(page, "Log out")
         expect(page.get_by_label("Access token")).to_be_visible()
+
+
+def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
+    page = open_page(env.cluster, viewport={"width": 390, "height": 844})
+    page.goto(f"/messages?topic={rides}")
+    page.wait_for_selector("option:has-text('city')", state="attached")
+    box = page.get_by_label("Filter value").bounding_box()
+    assert box["width"] >= 100 and box["x"] + box["width"] <= 390
+
+
+def test_rejected_requests_are_shown(page, env):
+    topic = env.topic(prefix="rejecting")
+    with pytest.raises(rayqueue.errors.InvalidPartitions):
+        env.admin.create_partitions(topic, 10_000_000)
+    for path in ("/", f"/topics/{topic}"):
+        page.goto(path)
+        expect(page.get_by_role("row").filter(has_text="InvalidPartitions")).to_contain_text(topic)

@@ -133,6 +133,22 @@ def test_lag_in_seconds_is_the_age_of_the_first_uncommitted_record(env: Monitore
         assert (group.offsets[1].lag, group.offsets[1].lag_s) == (1, 0)
 
 
+def test_idle_consumer_has_no_lag_in_seconds(env: Monitored) -> None:
+    topics = ("uncommitted", "expired", "abandoned", "behind")
+    for topic in topics:
+        env.admin.create_topic(topic, 2)
+        for partition in (0, 1):
+            env.produce(topic, [now_ms() - (5 + partition) * HOUR_MS] * 2, partition)
+    env.admin.reset_group_offsets("idle", {(topic, 0): 0 for topic in topics[1:]})
+    env.admin.delete_records({("expired", 0): 1})
+    with closing(confluent_kafka.Consumer({**env.servers, "group.id": "idle", "enable.auto.commit": False})) as member:
+        member.subscribe(["uncommitted", "expired", "behind"])
+        wait_until(lambda: member.poll(0.05) or member.assignment())
+        scrape = env.scrape()
+    found = [scrape.values("rayqueue_consumergroup_lag_seconds", consumergroup="idle", topic=name) for name in topics]
+    assert [[age // 3600 for age in ages] for ages in found] == [[], [], [], [5]]
+
+
 def test_sampling_does_not_write_to_the_offsets_topic(env: Monitored) -> None:
     env.admin.create_topic("quiet")
     env.admin.reset_group_offsets("quiet", {("quiet", 0): 0})

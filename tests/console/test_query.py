@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib.metadata
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -115,8 +115,16 @@ def test_escape_is_rejected(cluster: InProcessCluster, tmp_path: Path, sql: str)
     assert list(tmp_path.iterdir()) == [secret]
 
 
-def test_missing_duckdb_is_reported(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
+@pytest.mark.parametrize("version", [None, "1.5.2"])
+def test_missing_or_old_duckdb_is_refused(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, version: str | None
+) -> None:
+    def installed_version(name: str) -> str:
+        if version is None:
+            raise importlib.metadata.PackageNotFoundError(name)
+        return version
+
+    monkeypatch.setattr(importlib.metadata, "version", installed_version)
     assert Api(cluster.console_url, "secret").get("/api/query").json()["available"] is False
     assert post(cluster, "SELECT 1").status == 501
 

@@ -58,7 +58,7 @@ export async function queryPage(signal) {
   return [pageHeader("Query"), card(null, form("form.stack.padded", run, fields)), card(null, output)];
 }
 
-function result({ columns, rows, truncated, scanned, elapsed_ms }) {
+function result({ columns, rows, truncated, notes, scanned, elapsed_ms }) {
   const column = ({ name, type }, index) => ({
     title: name,
     numeric: format.isNumeric(type),
@@ -68,6 +68,7 @@ function result({ columns, rows, truncated, scanned, elapsed_ms }) {
   const cost = `Read ${format.count(scanned, "record")} in ${format.number(elapsed_ms)} ms`;
   return [
     table(columns.map(column), rows),
+    notes.length > 0 && h("div.padded", h("small", notes.join(" "))),
     h("div.table-footer", h("span", { role: "status" }, summary), h("span", cost)),
   ];
 }
