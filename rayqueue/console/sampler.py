@@ -262,7 +262,7 @@ class MetadataView:
 
     def status(self, responses: Responses) -> ClusterStatus:
         """Returns what `rayqueue status` shows."""
-        report = cluster_report({process: metrics and metrics.health for process, metrics in responses.items()})
+        report = cluster_report({process: one.health if one else None for process, one in responses.items()})
         options = self._options
         return dataclasses.replace(
             self._health.status(report, wall_ms()),

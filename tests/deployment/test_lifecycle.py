@@ -106,6 +106,10 @@ def test_existing_cluster_starts_without_a_broker_whose_directory_is_locked(ray_
             with pytest.raises(errors.StorageError):
                 rayqueue.start("half", data_dir=tmp_path, config=config)
             assert not wait_for_status(cluster, lambda status: not status.offline, "leaders").healthy
+            with rayqueue.AdminClient(cluster="half") as admin:
+                assert not admin.describe_health().healthy
         finally:
             lock.release()
         wait_until_healthy(cluster)
+        with rayqueue.AdminClient(cluster="half") as admin:
+            assert admin.describe_health().healthy
