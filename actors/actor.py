@@ -43,7 +43,7 @@ from rayqueue.errors import (
 )
 from rayqueue.health.disk_probe import DiskProbe
 from rayqueue.net.connection import Allocator, Connector
-from rayqueue.net.server import Server
+from rayqueue.net.server import Server, allocate_lazily
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport
@@ -122,7 +122,7 @@ class Actor(ABC, Generic[Options]):
         on_failure: FailureHandler = exit_process,
         connector_factory: ConnectorFactory = Connector,
         disk_threads: int = 1,
-        allocate: Allocator = bytearray,
+        allocate: Allocator = allocate_lazily,
     ) -> None:
         config = options.config
         self.role = role
@@ -468,6 +468,8 @@ class TlsContexts:
         enabled = config.security_protocol == "SSL"
         self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if enabled else None
         self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if enabled else None
+        if self.server is not None:
+            self.server.options |= ssl.OP_NO_RENEGOTIATION  # A peer gets one handshake for each connection.
 
     def load(self) -> None:
         """Reads the certificates and the key.

@@ -1,9 +1,9 @@
 """The `Coordinator` actor: one replica of the metadata log, and the cluster's controller while it is the Raft leader.
 
-This module does the I/O for `coordination.node.CoordinatorNode`, which makes all decisions. Requests, Raft messages and
-session changes are queued as events, and the node processes them together once per loop iteration. Journal writes run
-on the disk thread while the node continues. That is safe, because Raft sends a message that depends on a write only
-after it has received `Persisted` for that write.
+This module does the I/O for `coordination.node.CoordinatorNode`, which makes all decisions. Raft messages and session
+changes are queued as events, and the node processes them together once per loop iteration. It processes a request
+immediately. Journal writes run on the disk thread while the node continues. That is safe, because Raft sends a message
+that depends on a write only after it has received `Persisted` for that write.
 """
 
 from __future__ import annotations
@@ -183,7 +183,10 @@ class Coordinator(Actor[CoordinatorOptions]):
 
         self.server.register(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
-            self.server.register_with_caller(api, self._handle_command)
+            if api.members_only:
+                self.server.register(api, self.submit)
+            else:
+                self.server.register_with_caller(api, self._handle_command)
         self.server.register_callback(rpc.HEARTBEAT, self._publisher.handle_heartbeat)
         self.server.register_callback(rpc.RAFT, self._handle_raft_message)
         self.start()
@@ -373,19 +376,24 @@ class Coordinator(Actor[CoordinatorOptions]):
             RayQueueError: The controller rejected the request.
         """
         self._open_node()
-        if len(self._requests) >= MAX_PENDING_REQUESTS:
-            raise BrokerNotAvailable(f"The coordinator has {MAX_PENDING_REQUESTS} pending requests. Retry later.")
         request_id = next(self._request_ids)
         response = self._requests[request_id] = self.loop.create_future()
         timeout_s = min(max(getattr(request, "timeout_ms", 0), 0), MAX_WAIT_MS) / 1000 + REQUEST_TIMEOUT_MARGIN_S
         timeout = RequestTimeout(f"The coordinator did not complete the request within {timeout_s:g} s.")
         timer = self.loop.call_later(timeout_s, self._complete, request_id, timeout)
         self._post(Call(request_id, request))
+        self._process_events()  # The command's work then counts as a step of the connection that sent it.
         try:
             return await response
         finally:
             timer.cancel()
             del self._requests[request_id]
+
+    async def _submit_for_client(self, request: Any) -> Any:
+        """Submits a request unless too many are pending. Clients thus cannot keep the processes from registering."""
+        if len(self._requests) >= MAX_PENDING_REQUESTS:
+            raise BrokerNotAvailable(f"The coordinator has {MAX_PENDING_REQUESTS} pending requests. Retry later.")
+        return await self.submit(request)
 
     def _complete(self, request_id: int, response: Any) -> None:
         future = self._requests.get(request_id)
@@ -397,7 +405,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             future.set_result(response)
 
     async def _handle_command(self, caller: ServerConnection, request: Any) -> Any:
-        response = await self.submit(request)
+        response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
                 if result.error:
@@ -405,7 +413,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         return response
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
-        return await describe_or_create(request, self.options.config, self.submit, self.submit)
+        return await describe_or_create(request, self.options.config, self._submit_for_client, self._submit_for_client)
 
     def _handle_raft_message(
         self, connection: ServerConnection, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
@@ -422,7 +430,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     def _process_events(self) -> None:
         node = self.node
-        if node is None:
+        if node is None or not self._events:
             return
         self._publisher.detect_stall()
         events, self._events = self._events, []

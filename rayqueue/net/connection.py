@@ -56,7 +56,7 @@ WRITE_BUFFER_BYTES = 256 * 1024
 _per_thread = threading.local()
 
 
-def _receive_buffer() -> memoryview:
+def receive_buffer() -> memoryview:
     """Returns the buffer that all connections of this thread's loop receive into, so idle ones need none."""
     if not hasattr(_per_thread, "buffer"):
         _per_thread.buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
@@ -67,7 +67,8 @@ class Connection(asyncio.BufferedProtocol, ABC):
     """Splits a byte stream into frames, and applies flow control in both directions.
 
     Small frames are parsed in the loop's shared receive buffer. The kernel writes a large frame directly into memory
-    that is allocated for it, so record batches are not copied.
+    that is allocated for it, so record batches are not copied. A subclass that does not trust the declared size can
+    make that memory grow as the bytes arrive.
 
     Attributes:
         closed: Whether the connection has been closed by either side.
@@ -81,9 +82,10 @@ class Connection(asyncio.BufferedProtocol, ABC):
         self.max_frame_bytes = max_frame_bytes
         self.transport: asyncio.Transport
         self._allocate = allocate
-        self._shared_buffer = _receive_buffer()
+        self._shared_buffer = receive_buffer()
         self._unparsed = b""
         self._large_frame: memoryview | None = None
+        self._large_frame_size = 0
         self._large_frame_filled = 0
         self._pauses = 0
         self._parsing = False
@@ -98,9 +100,12 @@ class Connection(asyncio.BufferedProtocol, ABC):
     def frame_rejected(self, error: RayQueueError) -> None:
         """Closes the connection because the peer violated the protocol."""
 
-    def admit_large_frame(self, size: int) -> bool:
-        """Returns whether a large frame may be read now. A subclass that returns False must pause reading."""
-        return True
+    def frame_capacity(self, size: int, received: int) -> int:
+        """Returns the memory to allocate for a large frame of which `received` bytes have arrived, or 0 to wait."""
+        return size
+
+    def input_buffered(self, size: int, nbytes: int) -> None:
+        """Called after a read of `nbytes` that did not consist of whole frames. `size` bytes have not been handled."""
 
     # Reading
 
@@ -114,8 +119,8 @@ class Connection(asyncio.BufferedProtocol, ABC):
             self._continue_large_frame(self._large_frame, nbytes)
             return
         data = self._shared_buffer[:nbytes]
-        if self._unparsed:
-            data = memoryview(self._unparsed + data)
+        if had_unparsed := self._unparsed:
+            data = memoryview(had_unparsed + data)
         start, end = 0, len(data)
         self._parsing = True
         try:
@@ -131,10 +136,9 @@ class Connection(asyncio.BufferedProtocol, ABC):
                     start += size
                     self.frame_received(data[start - size : start], True)
                     continue
-                if size > SMALL_FRAME_BYTES and self.admit_large_frame(size):
-                    self._large_frame = memoryview(self._allocate(size)).cast("B")
-                    self._large_frame_filled = end - start
-                    self._large_frame[: end - start] = data[start:]
+                if size > SMALL_FRAME_BYTES and (capacity := self.frame_capacity(size, end - start)):
+                    self._large_frame_size = size
+                    self._move_large_frame(data[start:], capacity)
                     start = end
                 break
         except RayQueueError as error:
@@ -142,16 +146,30 @@ class Connection(asyncio.BufferedProtocol, ABC):
         finally:
             self._parsing = False
             self._unparsed = data[start:].tobytes() if start < end and not self.closed else b""
+        if self._large_frame is not None:
+            self.input_buffered(self._large_frame_filled, nbytes)
+        elif had_unparsed or start < end:
+            self.input_buffered(len(self._unparsed), nbytes)
+
+    def _move_large_frame(self, received: memoryview, capacity: int) -> None:
+        self._large_frame = memoryview(self._allocate(capacity)).cast("B")
+        self._large_frame[: len(received)] = received
+        self._large_frame_filled = len(received)
 
     def _continue_large_frame(self, frame: memoryview, nbytes: int) -> None:
-        self._large_frame_filled += nbytes
-        if self._large_frame_filled == len(frame):
-            self._large_frame = None
-            try:
-                if not self.closed:
-                    self.frame_received(frame, False)
-            except RayQueueError as error:
-                self.frame_rejected(error)
+        filled = self._large_frame_filled = self._large_frame_filled + nbytes
+        if filled < self._large_frame_size:
+            if filled == len(frame):
+                self._move_large_frame(frame, self.frame_capacity(self._large_frame_size, filled))
+            self.input_buffered(filled, nbytes)
+            return
+        self._large_frame = None
+        try:
+            if not self.closed:
+                self.frame_received(frame, False)
+        except RayQueueError as error:
+            self.frame_rejected(error)
+        self.input_buffered(0, nbytes)
 
     def pause_reading(self) -> None:
         """Stops handling frames until a matching call of `resume_reading`. Calls can be nested."""

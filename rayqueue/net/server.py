@@ -1,21 +1,23 @@
 """The listener of a process: authentication, the dispatch table, and the limits that protect it from its clients.
 
+Every request of a client waits for its turn at the `Scheduler`, and is charged to the `MemoryAccount`. A handler
+therefore needs no protection of its own, as long as each of its steps is short.
+
 All methods must be called on the process's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
-import enum
 import hmac
 import inspect
 import logging
-import resource
+import mmap
 import socket
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -31,9 +33,13 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.net import framing
-from rayqueue.net.connection import Allocator, Connection
-from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
+from rayqueue.net.admission import UnauthenticatedConnections
+from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, Connection, receive_buffer
+from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.memory import Charges, MemoryAccount
 from rayqueue.net.rejections import RejectionCounter
+from rayqueue.net.scheduler import Principal, Scheduler, Share
+from rayqueue.net.stream import UNAUTHENTICATED_READ_BYTES, TlsStream
 from rayqueue.protocol.api import (
     FIRST_NATIVE_KEY,
     HANDSHAKE,
@@ -51,23 +57,24 @@ from rayqueue.protocol.metrics import Histogram
 log = logging.getLogger(__name__)
 
 LISTEN_BACKLOG = 1024
+# The budget of a peer that has not authenticated.
 MAX_HANDSHAKE_BYTES = 4096
-MAX_MESSAGE_BYTES = 16 << 20  # The limit for a client's MessagePack message, without the record batches.
+MAX_UNAUTHENTICATED_REQUESTS = 16
 MAX_UNAUTHENTICATED = 10_000
+MAX_UNAUTHENTICATED_WITH_TLS = 2_000  # An incomplete TLS handshake takes about 50 KB.
 
-# A peer has this long to complete the handshake, and to continue a large frame that it has started.
-STALL_TIMEOUT_S = 10.0
 # A rejected peer has this long to read the error.
 LINGER_S = 2.0
 
-
-class Principal(enum.Enum):
-    """What a connection has authenticated as."""
-
-    NONE = "unauthenticated"
-    CLIENT = "client"
-    MEMBER = "cluster member"
-
+# The objects of a decoded message take about this many times its size, and a running handler takes a fixed amount.
+DECODED_SIZE_FACTOR = 16
+HANDLER_BYTES = 4096
+# The memory for a client's large frame is at most this many times the size of the part that has arrived.
+FRAME_GROWTH_FACTOR = 16
+MAX_READ_BYTES = 1 << 20
+# The event loop reads from a socket outside any step, so the time of a read is estimated.
+READ_S = 20e-6
+READ_S_PER_BYTE = 0.5e-9
 
 # Receives the connection, the correlation id, the request and its buffers.
 Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
@@ -75,43 +82,9 @@ Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
 FrameHandler = Callable[[memoryview, bool], None]
 
 
-class MemoryBudget:
-    """Bounds the memory of the large client requests that a server has accepted but not processed.
-
-    Requests are admitted in the order of their arrival. A request that exceeds the whole budget is admitted alone.
-    """
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._used = 0
-        self._waiting: dict[ServerConnection, int] = {}
-
-    def acquire(self, connection: ServerConnection, size: int) -> bool:
-        """Reserves `size` bytes if they are available. Otherwise `connection.memory_granted` is called later."""
-        if self._waiting or not self._fits(size):
-            self._waiting[connection] = size
-            return False
-        self._used += size
-        return True
-
-    def charge(self, size: int) -> None:
-        """Counts the bytes of a request that a handler keeps after it has returned."""
-        self._used += size
-
-    def release(self, size: int) -> None:
-        """Returns bytes that were reserved or charged."""
-        self._used -= size
-        while self._waiting:
-            connection, size = next(iter(self._waiting.items()))
-            if not connection.closed and not self._fits(size):
-                return
-            del self._waiting[connection]
-            if not connection.closed:
-                self._used += size
-                connection.memory_granted(size)
-
-    def _fits(self, size: int) -> bool:
-        return not self._used or self._used + size <= self._limit
+def allocate_lazily(size: int) -> Buffer:
+    """Returns writable memory whose pages exist only once they have been written."""
+    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
 
 
 def listening_socket(host: str, port: int) -> socket.socket:
@@ -132,11 +105,14 @@ class Server:
         max_request_bytes: The size of the largest request that a client may send.
         max_in_flight: The number of unanswered requests at which the server stops reading from a client.
         queued_max_bytes: The limit for `memory`.
-        allocate: Allocates the memory for large requests.
+        allocate: Allocates the memory for large requests. It should not write to that memory.
+        scheduler: Replaces the scheduler that uses the real clocks.
 
     Attributes:
         port: The port that the server listens on, or 0 before `listen`.
-        memory: The budget for large requests.
+        scheduler: Runs the work for the clients of this process.
+        memory: The account for their requests and responses.
+        unauthenticated: The connections that have not authenticated yet.
         requires_token: Whether clients must present a token.
         open_kafka_session: Returns the handler for the frames of a connection whose first request is one of Kafka's.
             It is None if this process serves no Kafka clients.
@@ -155,16 +131,19 @@ class Server:
         max_request_bytes: int = 100 << 20,
         max_in_flight: int = 64,
         queued_max_bytes: int = 256 << 20,
-        allocate: Allocator = bytearray,
+        allocate: Allocator = allocate_lazily,
+        scheduler: Scheduler | None = None,
     ) -> None:
         if not member_token or member_token == client_token:
             raise ConfigError("The member token must be set and must differ from the client token.")
         self.identity = identity
         self.port = 0
         # The allowance covers the headers around a batch of the maximum size.
-        self.max_client_frame_bytes = max_request_bytes + framing.SMALL_FRAME_BYTES
+        self.max_client_frame_bytes = max_request_bytes + SMALL_FRAME_BYTES
         self.max_in_flight = max_in_flight
-        self.memory = MemoryBudget(queued_max_bytes)
+        self.scheduler = scheduler or Scheduler()
+        self.memory = MemoryAccount(queued_max_bytes)
+        self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED_WITH_TLS if tls else MAX_UNAUTHENTICATED)
         self.allocate = allocate
         self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
         self.requires_token = bool(client_token)
@@ -178,11 +157,7 @@ class Server:
         self._listener: asyncio.AbstractServer | None = None
         self._accepted = 0
         self._connections: dict[ServerConnection, None] = {}
-        self._unauthenticated: dict[ServerConnection, None] = {}  # The oldest is first.
         self._tasks: dict[asyncio.Future[Any], None] = {}
-        # A flood of connections must leave file descriptors for the logs and for authenticated peers.
-        open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._max_unauthenticated = min(MAX_UNAUTHENTICATED, open_files // 2 if open_files > 0 else MAX_UNAUTHENTICATED)
 
     def __repr__(self) -> str:
         return f"Server({self.identity.role}, port {self.port}, {len(self._connections)} connections)"
@@ -223,13 +198,7 @@ class Server:
         """
         loop = asyncio.get_running_loop()
         sock = listening_socket(host, port)
-        self._listener = await loop.create_server(
-            self.new_connection,
-            sock=sock,
-            backlog=LISTEN_BACKLOG,
-            ssl=self._tls,
-            ssl_handshake_timeout=STALL_TIMEOUT_S if self._tls else None,
-        )
+        self._listener = await loop.create_server(self._new_protocol, sock=sock, backlog=LISTEN_BACKLOG)
         self.port = sock.getsockname()[1]
         return self.port
 
@@ -243,9 +212,9 @@ class Server:
         for task in list(self._tasks):
             task.cancel()
 
-    def track(self, handler: Awaitable[Response]) -> asyncio.Future[Response]:
+    def track(self, handler: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
         """Runs the asynchronous part of a handler until it finishes or the server closes."""
-        task = asyncio.ensure_future(handler)
+        task = asyncio.get_running_loop().create_task(handler)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task
@@ -263,19 +232,17 @@ class Server:
         self._accepted += 1
         return ServerConnection(self, self._accepted)
 
-    def connection_opened(self, connection: ServerConnection) -> None:
-        self._connections[connection] = self._unauthenticated[connection] = None
-        if len(self._unauthenticated) > self._max_unauthenticated:
-            oldest = next(iter(self._unauthenticated))
-            del self._unauthenticated[oldest]
-            oldest.close()
+    def _new_protocol(self) -> asyncio.BaseProtocol:
+        connection = self.new_connection()
+        return connection if self._tls is None else TlsStream(connection, self.scheduler, connection.share, self._tls)
 
-    def connection_authenticated(self, connection: ServerConnection) -> None:
-        self._unauthenticated.pop(connection, None)
+    def connection_opened(self, connection: ServerConnection) -> None:
+        self._connections[connection] = None
+        self.unauthenticated.add(connection.close)
 
     def connection_closed(self, connection: ServerConnection) -> None:
         self._connections.pop(connection, None)
-        self._unauthenticated.pop(connection, None)
+        self.unauthenticated.remove(connection.close)
 
     def _handshake(
         self, connection: ServerConnection, correlation_id: int, request: HandshakeRequest, _: list[Buffer]
@@ -325,35 +292,49 @@ class Server:
         _: list[Buffer],
     ) -> None:
         started_s = time.perf_counter()
-        try:
-            response = handler(request)
-        except Exception as error:
-            connection.fail(correlation_id, _to_wire_error(api, error))
+        if api.is_client_work and connection.principal is Principal.MEMBER:
+            # A member's frames never wait, because its heartbeats use the same connection.
+            response = _call(handler, request)
         else:
-            if inspect.isawaitable(response):
-                connection.request_started()
-                on_done = partial(self._handler_done, api, connection, correlation_id, started_s)
-                self.track(response).add_done_callback(on_done)
-                return
-            connection.respond(correlation_id, response)
+            try:
+                response = handler(request)
+            except Exception as error:
+                response = _to_wire_error(api, error)
+        if not inspect.isawaitable(response):
+            self._send_outcome(api, connection, correlation_id, started_s, response)
+            return
+
+        async def finish() -> None:
+            try:
+                outcome = await response
+            except Exception as error:
+                outcome = _to_wire_error(api, error)
+            except asyncio.CancelledError:
+                connection.fail(correlation_id, BrokerNotAvailable(f"The {self.identity.role} is shutting down."))
+                raise
+            finally:
+                connection.request_finished()
+            self._send_outcome(api, connection, correlation_id, started_s, outcome)
+
+        connection.request_started()
+        if api.is_client_work:
+            connection.start_handler(finish(), connection.request_bytes)
+        else:
+            self.track(finish())
+
+    def _send_outcome(
+        self, api: Api[Any, Any], connection: ServerConnection, correlation_id: int, started_s: float, outcome: Any
+    ) -> None:
+        if isinstance(outcome, RayQueueError):
+            connection.fail(correlation_id, outcome)
+        else:
+            connection.respond(correlation_id, outcome)
         self.request_durations[api.name].observe(time.perf_counter() - started_s)
 
-    def _handler_done(
-        self,
-        api: Api[Any, Any],
-        connection: ServerConnection,
-        correlation_id: int,
-        started_s: float,
-        task: asyncio.Future[Any],
-    ) -> None:
-        connection.request_finished()
-        self.request_durations[api.name].observe(time.perf_counter() - started_s)
-        if task.cancelled():
-            connection.fail(correlation_id, BrokerNotAvailable(f"The {self.identity.role} is shutting down."))
-        elif (error := task.exception()) is not None:
-            connection.fail(correlation_id, _to_wire_error(api, error))
-        else:
-            connection.respond(correlation_id, task.result())
+
+async def _call(handler: Callable[[Any], Any], request: Any) -> Any:
+    response = handler(request)
+    return await response if inspect.isawaitable(response) else response
 
 
 def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
@@ -375,6 +356,10 @@ class ServerConnection(Connection):
         client_id: The name that the peer gave, for logs.
         callbacks: Callbacks that replace those of the server for this connection, by API key. The first request of a
             stream installs the method of its session here.
+        scheduler: The scheduler of the process.
+        share: The connection's claim to its time.
+        charges: The connection's part of the memory account.
+        request_bytes: The estimated memory of the native request that is being dispatched, without its buffers.
     """
 
     def __init__(self, server: Server, number: int) -> None:
@@ -385,12 +370,21 @@ class ServerConnection(Connection):
         self.principal = Principal.NONE
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
+        self.scheduler = server.scheduler
+        self.share = Share()
+        self.charges = Charges(server.memory, self)
+        self.request_bytes = 0
         self._server = server
         self._kafka_session: FrameHandler | None = None
         self._in_flight = 0
-        self._reserved_bytes = 0
+        self._unauthenticated_requests = 0
+        self._buffered_bytes = 0  # The received bytes that have not been parsed.
+        self._postponed_bytes = 0  # The size of the frame that waits for memory or for its turn.
+        self._is_admitted = False  # Whether the current frame has already waited.
         self._correlation_id = 0  # Of the request that is being handled.
-        self._timer: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        if server.requires_token:
+            self._shared_buffer = self._shared_buffer[:UNAUTHENTICATED_READ_BYTES]
 
     def __repr__(self) -> str:
         peer = self.transport.get_extra_info("peername") or ("unknown", 0)
@@ -407,7 +401,27 @@ class ServerConnection(Connection):
         own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
         return bool(own and peer and own[0] == peer[0])
 
+    def start_handler(self, handler: Awaitable[None], size: int) -> None:
+        """Runs a handler in the turns of this connection, and charges `size` bytes until it has finished."""
+        size += HANDLER_BYTES
+        self.charges.hold(size)
+        task = self._server.track(self.scheduler.in_turns(self.share, handler))
+        task.add_done_callback(lambda _: self.charges.release(size))
+
     # Responding
+
+    def write(self, pieces: list[Buffer]) -> None:
+        size = 0
+        for piece in pieces:
+            if self.closed or self.transport.is_closing():
+                return
+            self.transport.write(piece)
+            size += len(piece)
+        is_small = self.writable and size <= SMALL_FRAME_BYTES
+        if not is_small and self.principal is not Principal.MEMBER and self.transport.get_write_buffer_size():
+            # The transport keeps a whole piece until it has sent the last byte. With these limits, it reports that.
+            self.charges.add_unsent(size)
+            self.transport.set_write_buffer_limits(0, 0)
 
     def respond(self, correlation_id: int, response: Any, buffers: Sequence[Buffer] = ()) -> None:
         """Sends a response without blocking, or an error if it cannot be encoded. Does nothing after `close`."""
@@ -454,49 +468,174 @@ class ServerConnection(Connection):
             self.pause_reading()
             self.on_drain(self.resume_reading)
 
+    def resume_writing(self) -> None:
+        if self.principal is not Principal.MEMBER:
+            self.charges.all_sent()
+            self.transport.set_write_buffer_limits(SMALL_FRAME_BYTES, 0)
+        super().resume_writing()
+
+    def buffered_bytes(self) -> int:
+        """Returns the number of written bytes that have not been sent."""
+        return self.transport.get_write_buffer_size()
+
+    # Waiting for memory and for a turn
+
+    def pause_reading(self) -> None:
+        super().pause_reading()
+        self.charges.is_paused = True
+
+    def resume_reading(self) -> None:
+        super().resume_reading()
+        self.charges.is_paused = bool(self._pauses)
+
+    def frame_capacity(self, size: int, received: int) -> int:
+        if self.principal is Principal.MEMBER:
+            return size
+        if received < SMALL_FRAME_BYTES:
+            return 0
+        while size > FRAME_GROWTH_FACTOR * received:
+            size = -(-size // FRAME_GROWTH_FACTOR)
+        return size
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        if self._large_frame is None:
+            return self._shared_buffer
+        filled = self._large_frame_filled
+        size = MAX_READ_BYTES if self.charges.may_use(filled) else SMALL_FRAME_BYTES
+        return self._large_frame[filled : filled + size]
+
+    def input_buffered(self, size: int, nbytes: int) -> None:
+        if self.principal is Principal.MEMBER:
+            return
+        self.scheduler.remaining_s -= READ_S + nbytes * READ_S_PER_BYTE
+        if self.closed:
+            self._limit_discarding()
+            return
+        self._buffered_bytes = size
+        self.charges.set_arriving(size + self._postponed_bytes)
+        needed = 0 if self._large_frame is None else self._large_frame_size
+        if not self._pauses and nbytes and (self.scheduler.remaining_s <= 0 or not self.charges.may_use(needed)):
+            self.postpone(needed, partial(self._pay_for_next_read, nbytes))
+
+    def _pay_for_next_read(self, nbytes: int) -> None:
+        self.scheduler.remaining_s -= READ_S + nbytes * READ_S_PER_BYTE
+
+    def _limit_discarding(self) -> None:
+        """Makes a rejected peer wait for a turn before more of its input is discarded."""
+
+        def resume() -> None:
+            self._pay_for_next_read(SMALL_FRAME_BYTES)
+            if not self.transport.is_closing():
+                self.transport.resume_reading()
+
+        if self.scheduler.remaining_s <= 0 and not self.transport.is_closing():
+            self.transport.pause_reading()
+            self.scheduler.submit(self.share, resume)
+
+    def postpone(self, size: int, action: Callable[[], None]) -> None:
+        """Stops reading until the connection may use `size` bytes and has its turn, and then calls `action`.
+
+        A `RayQueueError` that the action raises closes the connection.
+        """
+
+        def take_turn() -> None:
+            if self.closed:
+                return
+            if size and not self.charges.may_use(size):
+                self.charges.wait_to_read(size, partial(self.scheduler.submit, self.share, take_turn))
+                return
+            try:
+                action()
+                self.resume_reading()
+                if self._unparsed and not self._pauses:
+                    self.buffer_updated(0)
+            except RayQueueError as error:
+                self.frame_rejected(error)
+            except Exception:
+                log.exception("Failed to handle a request of %r", self)
+                self.close()
+
+        self.pause_reading()
+        self.scheduler.submit(self.share, take_turn)
+
+    def _postpone_frame(self, frame: memoryview, copy: bool) -> None:
+        kept = memoryview(frame.tobytes()) if copy else frame
+
+        def handle() -> None:
+            self._postponed_bytes, self._is_admitted = 0, True
+            self.frame_received(kept, False)
+            self._is_admitted = False
+            if not self.closed:
+                self.charges.set_arriving(self._buffered_bytes)
+
+        self._postponed_bytes = len(frame)
+        self.charges.set_arriving(self._buffered_bytes + len(frame) if copy else len(frame))
+        self.postpone(len(frame) * DECODED_SIZE_FACTOR, handle)
+
     # Receiving
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
-        if self._kafka_session is not None:
-            self._kafka_session(frame, copy)
-            if self._reserved_bytes:
-                self._release_memory()
+        # This is `Scheduler.run`, without the cost of further calls on the record path.
+        scheduler, memory, is_member = self.scheduler, self._server.memory, self.principal is Principal.MEMBER
+        if not (is_member or self._is_admitted) and (
+            scheduler.remaining_s <= 0
+            or (memory.requests_are_full and not self.charges.may_use(len(frame) * DECODED_SIZE_FACTOR))
+        ):
+            self._postpone_frame(frame, copy)
             return
-        if len(frame) < REQUEST_HEADER_END:
-            raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
-        key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
-        self._correlation_id = correlation_id
-        if self.principal is Principal.NONE and key != HANDSHAKE.key:
-            if key >= FIRST_NATIVE_KEY or self._server.open_kafka_session is None:
-                raise AuthenticationError("The first request on a connection must be the handshake.")
-            self._kafka_session = self._server.open_kafka_session(self)
-            self.frame_received(frame, copy)
-            return
-        api, callback = self._server.handlers.get(key, (None, None))
-        if api is None or callback is None or version != api.version:
-            raise UnsupportedVersion(
-                f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
-                "address, and install the same rayqueue version everywhere."
-            )
-        if api.members_only and self.principal is not Principal.MEMBER:
-            raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
-        body = REQUEST_HEADER_END
-        if name_length > 0:
-            self.client_id = repr(
-                str(frame[body : body + min(name_length, framing.MAX_CLIENT_ID_BYTES)], "utf-8", "replace")
-            )
-            body += name_length
-        message, buffers = framing.split_body(frame, body, copy)
-        if len(message) > MAX_MESSAGE_BYTES and self.principal is not Principal.MEMBER:
-            raise ProtocolError(f"A {api.name} request has {len(message)} bytes. The limit is {MAX_MESSAGE_BYTES}.")
+        if self.principal is Principal.NONE:
+            self._inspect_unauthenticated(frame)
+        started_s = scheduler.clock()
         try:
-            request = api.decode_request(message)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise malformed(api.request, error) from error
-        self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
-        self._correlation_id = 0
-        if self._reserved_bytes:
-            self._release_memory()
+            if self._kafka_session is not None:
+                self._kafka_session(frame, copy)
+                return
+            if len(frame) < REQUEST_HEADER_END:
+                raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
+            key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+            self._correlation_id = correlation_id
+            if self.principal is Principal.NONE and key != HANDSHAKE.key:
+                raise AuthenticationError("The first request on a connection must be the handshake.")
+            api, callback = self._server.handlers.get(key, (None, None))
+            if api is None or callback is None or version != api.version:
+                raise UnsupportedVersion(
+                    f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
+                    "address, and install the same rayqueue version everywhere."
+                )
+            if api.members_only and not is_member:
+                raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
+            body = REQUEST_HEADER_END
+            if name_length > 0:
+                self.client_id = repr(
+                    str(frame[body : body + min(name_length, framing.MAX_CLIENT_ID_BYTES)], "utf-8", "replace")
+                )
+                body += name_length
+            message, buffers = framing.split_body(frame, body, copy)
+            if len(message) > api.max_bytes and not is_member:
+                raise ProtocolError(f"A {api.name} request has {len(message)} bytes. The limit is {api.max_bytes}.")
+            try:
+                request = api.decode_request(message)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                raise malformed(api.request, error) from error
+            self.request_bytes = len(message) * DECODED_SIZE_FACTOR
+            self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
+            self._correlation_id = 0
+        finally:
+            if not is_member:
+                scheduler.remaining_s -= scheduler.clock() - started_s
+                if memory.finishing is not None:
+                    self.charges.request_dispatched()
+
+    def _inspect_unauthenticated(self, frame: memoryview) -> None:
+        """Counts a request against the peer's budget, and opens a session if its first request is one of Kafka's."""
+        self._unauthenticated_requests += 1
+        if self._unauthenticated_requests > MAX_UNAUTHENTICATED_REQUESTS:
+            raise AuthenticationError(f"The peer sent {MAX_UNAUTHENTICATED_REQUESTS} requests without authenticating.")
+        open_session = self._server.open_kafka_session
+        if self._kafka_session is None and open_session is not None and len(frame) >= REQUEST_HEADER_END:
+            key, _, _, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+            if key < FIRST_NATIVE_KEY:
+                self._kafka_session = open_session(self)
 
     def frame_rejected(self, error: RayQueueError) -> None:
         if self.closed:
@@ -511,73 +650,44 @@ class ServerConnection(Connection):
             self.count_rejection("", error)
             self.transport.close()  # Kafka's protocol has no response for such an error.
         self.closed = True
-        self._release_memory()
+        self._large_frame = None
+        self.charges.close()
         if not self.transport.is_closing():
             self.transport.resume_reading()
-        self._set_timer(LINGER_S, self.close)
-
-    def admit_large_frame(self, size: int) -> bool:
-        if self.principal is Principal.MEMBER or self._reserved_bytes:
-            return True
-        if not self._server.memory.acquire(self, size):
-            self.pause_reading()
-            return False
-        self._reserved_bytes = size
-        self._set_timer(STALL_TIMEOUT_S, self._check_progress, 0)
-        return True
-
-    def memory_granted(self, size: int) -> None:
-        """Continues with the large frame that was waiting for the memory budget."""
-        self._reserved_bytes = size
-        self._set_timer(STALL_TIMEOUT_S, self._check_progress, 0)
-        self.resume_reading()
-
-    def _check_progress(self, filled_before: int) -> None:
-        """Disconnects a client that holds a part of the memory budget without sending its request."""
-        filled = self._large_frame_filled if self._large_frame is not None else 0
-        paused_by_server = self._pauses and self.writable
-        if paused_by_server or filled - filled_before >= framing.SMALL_FRAME_BYTES:
-            self._set_timer(STALL_TIMEOUT_S, self._check_progress, filled)
-        else:
-            log.info("Closed the connection of %r, which stalled in the middle of a request", self)
-            self.close()
-
-    def _release_memory(self) -> None:
-        self._cancel_timer()
-        size, self._reserved_bytes = self._reserved_bytes, 0
-        self._server.memory.release(size)
+        self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self.close)
 
     # Opening and closing
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._set_timer(STALL_TIMEOUT_S, self.close)
+        self.transport.set_write_buffer_limits(SMALL_FRAME_BYTES, 0)
         self._server.connection_opened(self)
 
     def authenticated(self, principal: Principal) -> None:
         """Lifts the limits of an unauthenticated connection."""
-        self._cancel_timer()
-        self._server.connection_authenticated(self)
-        self.principal = principal
-        is_member = principal is Principal.MEMBER
-        self.max_frame_bytes = framing.MAX_FRAME_BYTES if is_member else self._server.max_client_frame_bytes
+        self._server.unauthenticated.remove(self.close)
+        self.principal = self.share.principal = principal
+        self._shared_buffer = receive_buffer()
+        self.max_frame_bytes = self._server.max_client_frame_bytes
+        if principal is Principal.MEMBER:
+            self.max_frame_bytes, self._buffered_bytes = framing.MAX_FRAME_BYTES, 0
+            self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
+            self.charges.close()
         if (sock := self.transport.get_extra_info("socket")) is not None:
             framing.configure_socket(sock)
+
+    def evict(self) -> None:
+        """Closes the connection, because other clients need the memory that it keeps in use."""
+        log.info("Closed the connection of %r, which stopped sending or reading while queued.max.bytes was used", self)
+        self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and not isinstance(exc, OSError):
             log.error("Failed to handle a request of %r", self, exc_info=exc)
         self._server.connection_closed(self)
         super().connection_lost(exc)
-        self._release_memory()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        self.charges.close()
         self.callbacks.clear()
         self._kafka_session = None
-
-    def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
-        self._cancel_timer()
-        self._timer = asyncio.get_running_loop().call_later(delay_s, callback, *args)
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

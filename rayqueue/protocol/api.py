@@ -26,6 +26,8 @@ FIRST_NATIVE_KEY = 10_000
 MAX_SHORT_LIST = 1_000  # For independent items. A client splits more of them over several requests.
 MAX_LONG_LIST = 100_000  # For topics or partitions that belong together. It is the default of `max.partitions`.
 MAX_NAME_CHARACTERS = 1_024  # Handlers reject shorter invalid names with a more specific error.
+# A message is decoded in one step. This limit bounds that step for lists that contain other lists.
+MAX_MESSAGE_BYTES = 4 << 20
 
 ShortList = Annotated[list[T], msgspec.Meta(max_length=MAX_SHORT_LIST)]
 LongList = Annotated[list[T], msgspec.Meta(max_length=MAX_LONG_LIST)]
@@ -78,6 +80,9 @@ class Api(Generic[Request, Response]):
         request: The type of the request message.
         response: The type of the response message.
         members_only: Whether the caller needs the cluster's member credential.
+        forwarded: Whether a member sends the request on behalf of a client. It then waits for its turn like the
+            requests of clients, although it is `members_only`.
+        max_bytes: The limit for the MessagePack message of a client, without the record batches.
         version: The only version of the RPC that this release supports.
     """
 
@@ -89,6 +94,8 @@ class Api(Generic[Request, Response]):
         response: type[Response],
         *,
         members_only: bool = False,
+        forwarded: bool = False,
+        max_bytes: int = MAX_MESSAGE_BYTES,
         version: int = 0,
     ) -> None:
         self.key = key
@@ -96,6 +103,8 @@ class Api(Generic[Request, Response]):
         self.request = request
         self.response = response
         self.members_only = members_only
+        self.is_client_work = forwarded or not members_only
+        self.max_bytes = max_bytes
         self.version = version
         self.decode_request = decoder(request).decode
         self.decode_response = decoder(response).decode

@@ -485,7 +485,7 @@ class InitProducerIdResponse(msgspec.Struct, array_like=True):
 
 METADATA = Api(10_200, "Metadata", MetadataRequest, MetadataResponse)
 INIT_PRODUCER_ID = Api(10_201, "InitProducerId", Empty, InitProducerIdResponse)
-CREATE_TOPICS = Api(10_202, "CreateTopics", CreateTopicsRequest, TopicsResponse)
+CREATE_TOPICS = Api(10_202, "CreateTopics", CreateTopicsRequest, TopicsResponse, max_bytes=2 << 20)
 DELETE_TOPICS = Api(10_203, "DeleteTopics", DeleteTopicsRequest, TopicsResponse)
 CREATE_PARTITIONS = Api(10_204, "CreatePartitions", CreatePartitionsRequest, TopicsResponse)
 ALTER_CONFIG = Api(10_205, "AlterConfig", AlterConfigRequest, TopicsResponse)

@@ -344,7 +344,7 @@ class DeleteGroupRequest(msgspec.Struct, array_like=True):
 
 FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinatorRequest, GroupCoordinatorAddress)
 GROUP_HEARTBEAT = Api(10_301, "GroupHeartbeat", GroupHeartbeatRequest, GroupHeartbeatResponse)
-OFFSET_COMMIT = Api(10_302, "OffsetCommit", OffsetCommitRequest, OffsetCommitResponse)
+OFFSET_COMMIT = Api(10_302, "OffsetCommit", OffsetCommitRequest, OffsetCommitResponse, max_bytes=16 << 20)
 OFFSET_FETCH = Api(10_303, "OffsetFetch", OffsetFetchRequest, OffsetFetchResponse)
 LIST_GROUPS = Api(10_304, "ListGroups", ListGroupsRequest, ListGroupsResponse)
 DESCRIBE_GROUP = Api(10_305, "DescribeGroup", DescribeGroupRequest, DescribeGroupResponse)

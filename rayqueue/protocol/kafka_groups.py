@@ -202,9 +202,11 @@ class KafkaCommitRequest(msgspec.Struct, array_like=True):
     instance_id: Name = ""
 
 
-JOIN_GROUP = Api(10_310, "JoinGroup", JoinGroupRequest, JoinGroupResponse, members_only=True)
-SYNC_GROUP = Api(10_311, "SyncGroup", SyncGroupRequest, SyncGroupResponse, members_only=True)
-CLASSIC_HEARTBEAT = Api(10_312, "ClassicHeartbeat", ClassicHeartbeatRequest, Empty, members_only=True)
-LEAVE_GROUP = Api(10_313, "LeaveGroup", LeaveGroupRequest, LeaveGroupResponse, members_only=True)
-KAFKA_HEARTBEAT = Api(10_314, "KafkaHeartbeat", KafkaHeartbeatRequest, KafkaHeartbeatResponse, members_only=True)
-KAFKA_COMMIT = Api(10_315, "KafkaCommit", KafkaCommitRequest, OffsetCommitResponse, members_only=True)
+JOIN_GROUP = Api(10_310, "JoinGroup", JoinGroupRequest, JoinGroupResponse, members_only=True, forwarded=True)
+SYNC_GROUP = Api(10_311, "SyncGroup", SyncGroupRequest, SyncGroupResponse, members_only=True, forwarded=True)
+CLASSIC_HEARTBEAT = Api(10_312, "ClassicHeartbeat", ClassicHeartbeatRequest, Empty, members_only=True, forwarded=True)
+LEAVE_GROUP = Api(10_313, "LeaveGroup", LeaveGroupRequest, LeaveGroupResponse, members_only=True, forwarded=True)
+KAFKA_HEARTBEAT = Api(
+    10_314, "KafkaHeartbeat", KafkaHeartbeatRequest, KafkaHeartbeatResponse, members_only=True, forwarded=True
+)
+KAFKA_COMMIT = Api(10_315, "KafkaCommit", KafkaCommitRequest, OffsetCommitResponse, members_only=True, forwarded=True)

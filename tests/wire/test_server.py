@@ -18,6 +18,7 @@ import trustme
 import uvloop
 
 from rayqueue import errors
+from rayqueue.net import admission, memory
 from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
 from rayqueue.net.server import Server, ServerConnection
@@ -253,19 +254,19 @@ async def test_responses_do_not_pile_up_for_a_client_that_does_not_read(run):
 
 @on_both_loops
 async def test_client_that_stalls_in_a_large_request_loses_its_share_of_the_memory(run, monkeypatch):
+    monkeypatch.setattr(memory, "CHECK_INTERVAL_S", 0.02)
     request = frame(ECHO_BUFFERS.key, [], bytes(1 << 20))
     async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as stalled, raw_client(server) as other:
-        monkeypatch.setattr(server_module, "STALL_TIMEOUT_S", 0.05)
-        stalled.writer.write(request[:1000])
-        await other.call(frame(ECHO.key, b"Small requests need no budget."))
+        stalled.writer.write(request[:-1])
+        assert (await other.call(frame(ECHO.key, b"Small requests need no budget.")))[0] == 0
+        await stalled.wait_closed_by_server()
         monkeypatch.undo()
         assert len((await other.call(request))[2]) == 1 << 20
-        await stalled.wait_closed_by_server()
 
 
 @on_both_loops
 async def test_connection_without_a_handshake_is_closed(run, monkeypatch):
-    monkeypatch.setattr(server_module, "STALL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(admission, "AUTHENTICATION_TIMEOUT_S", 0.01)
     async with serving() as server, raw_client(server, token=None) as client:
         await client.wait_closed_by_server()
 

@@ -6,6 +6,9 @@ A message is a dict whose keys are kio's field names, so that one handler can se
 * A message that is encoded may omit keys, which get their defaults. Keys that the version lacks are ignored.
 * Durations and times are integers in milliseconds, UUIDs are 16 bytes, and arrays are lists.
 
+Reading and writing are generators that yield after every `ELEMENTS_PER_STEP` structures of an array, so that a server
+can do other work in the middle of a large message.
+
 kio's own reader is not used, because it rejects unknown tagged fields (KIP-482) and cannot limit the number of objects
 that a request creates. Its writer is the oracle for the tests of this module.
 """
@@ -18,18 +21,21 @@ import importlib
 import struct
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from rayqueue.errors import ProtocolError
 
 Message = dict[str, Any]
+T = TypeVar("T")
+Steps = Generator[None, None, T]
 
 MAX_STRING_BYTES = 2**15 - 1
-# The limit for all array elements and tagged fields of a message together. It keeps the work for one request, which
-# runs on the event loop, well below the session timeout of the process.
+# The limit for all array elements and tagged fields of a message together. It bounds the memory of a decoded request,
+# and the time of a handler that passes over it in one step.
 MAX_ELEMENTS = 25_000
+ELEMENTS_PER_STEP = 32
 
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
@@ -51,14 +57,18 @@ _IMPLICIT_DEFAULTS = {"uuid": bytes(16), "datetime_i64": -1, "string": "", "byte
 
 
 class Reader:
-    """A position in the bytes of a message. Reading past their end raises `struct.error` or `IndexError`."""
+    """A position in the bytes of a message. Reading past their end raises `struct.error` or `IndexError`.
 
-    __slots__ = ("_elements", "data", "position")
+    Attributes:
+        elements: The number of array elements and tagged fields so far.
+    """
+
+    __slots__ = ("data", "elements", "position")
 
     def __init__(self, data: memoryview, position: int) -> None:
         self.data = data
         self.position = position
-        self._elements = 0
+        self.elements = 0
 
     def fixed(self, layout: struct.Struct) -> Any:
         """Reads one value of a fixed size."""
@@ -86,17 +96,32 @@ class Reader:
 
     def count(self, elements: int) -> range:
         """Charges the elements of an array to the limit, and returns their positions."""
-        self._elements += elements
-        if self._elements > MAX_ELEMENTS:
+        self.elements += elements
+        if self.elements > MAX_ELEMENTS:
             raise ProtocolError(f"The message has more than {MAX_ELEMENTS} array elements.")
         return range(elements)
 
 
 class _Type(NamedTuple):
-    """The encoding of one type. `write` appends the value to its first argument."""
+    """The encoding of one type. `write` appends the value to its first argument.
+
+    Attributes:
+        has_steps: Whether the type contains an array of structures. Both functions are then generators.
+    """
 
     read: Callable[[Reader], Any]
-    write: Callable[[bytearray, Any], None]
+    write: Callable[[bytearray, Any], Any]
+    has_steps: bool = False
+
+
+def _finish(steps: Steps[T]) -> T:
+    """Runs all steps, and returns their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
 
 
 class Schema:
@@ -125,11 +150,15 @@ class Schema:
         Raises:
             ProtocolError: The bytes are not a valid message.
         """
-        reader = Reader(memoryview(data), position)
+        return _finish(self.decode_in_steps(Reader(memoryview(data), position), has_tagged_header))
+
+    def decode_in_steps(self, reader: Reader, has_tagged_header: bool) -> Steps[Message]:
+        """Decodes the message at a reader's position, like `decode`."""
         try:
             if has_tagged_header:
                 _read_tagged_fields(reader, {}, {})
-            return self._type.read(reader)
+            message = self._type.read(reader)
+            return (yield from message) if self._type.has_steps else message
         except (struct.error, IndexError):
             raise ProtocolError(f"The {self.name} is shorter than its lengths declare.") from None
         except UnicodeDecodeError:
@@ -137,7 +166,11 @@ class Schema:
 
     def encode(self, message: Message, output: bytearray) -> bytearray:
         """Appends a message to `output`, and returns `output`."""
-        self._type.write(output, message)
+        return _finish(self.encode_in_steps(message, output))
+
+    def encode_in_steps(self, message: Message, output: bytearray) -> Steps[bytearray]:
+        """Appends a message to `output`, like `encode`."""
+        yield from self._type.write(output, message) or ()
         return output
 
 
@@ -155,7 +188,7 @@ def load_schemas(api_key: int, version: int) -> tuple[Schema, Schema]:
 def _struct(entity: Any) -> _Type:
     flexible = entity.__flexible__
     fields = [(field, _field_type(field, flexible)) for field in dataclasses.fields(entity)]
-    tagged = {field.metadata["tag"]: (field.name, kind) for field, kind in fields if "tag" in field.metadata}
+    tagged = {field.metadata["tag"]: (field.name, _at_once(kind)) for field, kind in fields if "tag" in field.metadata}
     tagged = dict(sorted(tagged.items()))
     regular = [(field, kind) for field, kind in fields if "tag" not in field.metadata]
     readers = [(field.name, kind.read) for field, kind in regular]
@@ -175,7 +208,30 @@ def _struct(entity: Any) -> _Type:
         elif flexible:
             output.append(0)
 
+    def read_in_steps(reader: Reader) -> Steps[Message]:
+        message = {}
+        for field, kind in regular:
+            message[field.name] = (yield from kind.read(reader)) if kind.has_steps else kind.read(reader)
+        if flexible:
+            _read_tagged_fields(reader, tagged, message)
+        return message
+
+    def write_in_steps(output: bytearray, message: Message) -> Steps[None]:
+        for name, write_field, default in writers:
+            yield from write_field(output, message.get(name, default)) or ()
+        if flexible:
+            _write_tagged_fields(output, tagged, message)
+
+    if any(kind.has_steps for _, kind in regular):
+        return _Type(read_in_steps, write_in_steps, has_steps=True)
     return _Type(read, write)
+
+
+def _at_once(kind: _Type) -> _Type:
+    """Returns a type that runs all steps of another one."""
+    if not kind.has_steps:
+        return kind
+    return _Type(lambda reader: _finish(kind.read(reader)), lambda output, value: _finish(kind.write(output, value)))
 
 
 def _read_tagged_fields(reader: Reader, known: dict[int, tuple[str, _Type]], message: Message) -> None:
@@ -230,10 +286,12 @@ def _field_type(field: dataclasses.Field[Any], flexible: bool) -> _Type:
     annotation, nullable = _without_none(field.type)
     name = field.metadata.get("kafka_type")
     if typing.get_origin(annotation) is tuple:
-        element = _struct(typing.get_args(annotation)[0]) if name is None else _primitive(name, flexible, False)
-        return _array(element, _length(_INT32, flexible, nullable))
+        length = _length(_INT32, flexible, nullable)
+        if name is None:
+            return _struct_array(_struct(typing.get_args(annotation)[0]), length)
+        return _array(_primitive(name, flexible, False), length)
     if name is None:
-        return _nullable_struct(_struct(annotation)) if nullable else _struct(annotation)
+        return _nullable_struct(_at_once(_struct(annotation))) if nullable else _struct(annotation)
     return _primitive(name, flexible, nullable)
 
 
@@ -311,7 +369,7 @@ def _binary(length: _Type, copy: bool) -> _Type:
 
 
 def _array(element: _Type, length: _Type) -> _Type:
-    read_element, write_element = element
+    read_element, write_element, _ = element
 
     def read(reader: Reader) -> list[Any] | None:
         count = length.read(reader)
@@ -323,6 +381,30 @@ def _array(element: _Type, length: _Type) -> _Type:
             write_element(output, value)
 
     return _Type(read, write)
+
+
+def _struct_array(element: _Type, length: _Type) -> _Type:
+    read_element, write_element, has_steps = element
+
+    def read(reader: Reader) -> Steps[list[Message] | None]:
+        count = length.read(reader)
+        if count < 0:
+            return None
+        values = []
+        for number in reader.count(count):
+            values.append((yield from read_element(reader)) if has_steps else read_element(reader))
+            if number % ELEMENTS_PER_STEP == ELEMENTS_PER_STEP - 1:
+                yield
+        return values
+
+    def write(output: bytearray, values: list[Message] | None) -> Steps[None]:
+        length.write(output, -1 if values is None else len(values))
+        for number, value in enumerate(values or ()):
+            yield from write_element(output, value) or ()
+            if number % ELEMENTS_PER_STEP == ELEMENTS_PER_STEP - 1:
+                yield
+
+    return _Type(read, write, has_steps=True)
 
 
 def _write_varint(output: bytearray, value: int) -> None:

@@ -34,7 +34,6 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.net.addresses import format_address
-from rayqueue.net.server import MAX_MESSAGE_BYTES
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
 from rayqueue.protocol.kafka import apis
@@ -127,8 +126,8 @@ class ControllerCalls:
         """
         assert not api.members_only, "A Kafka client has the client principal."
         message = encode(request)
-        if len(message) > MAX_MESSAGE_BYTES:
-            raise ProtocolError(f"The request has more than {MAX_MESSAGE_BYTES} bytes. Split it.")
+        if len(message) > api.max_bytes:
+            raise ProtocolError(f"The request has more than {api.max_bytes} bytes. Split it.")
         try:
             decode(message, api.request)
         except ProtocolError as error:

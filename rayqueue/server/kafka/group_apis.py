@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from rayqueue._internal.concurrency import map_in_steps
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -31,6 +30,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.net.connection import ClientConnection
+from rayqueue.net.scheduler import map_in_steps
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.api import Api, Request, Response, decode, encode

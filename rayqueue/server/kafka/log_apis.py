@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from rayqueue._internal.concurrency import map_in_steps
 from rayqueue.errors import RayQueueError, UnsupportedVersion
+from rayqueue.net.scheduler import map_in_steps
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message

@@ -19,6 +19,8 @@ from rayqueue.format.batches import int64_values, serialize_batch
 from rayqueue.format.schemas import timestamp_array
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.server import ServerConnection
+from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
+from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
@@ -63,23 +65,24 @@ class ProduceApi:
     def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
         self._partitions = partitions
         self._context = partitions.manager.context
-        self._memory = server.actor.server.memory
         server.register(apis.PRODUCE, self._produce, pipelined=True)
 
     def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
         """Starts appending the batches of a request, and returns its response."""
+        entries = []
+        for topic in request.body["topic_data"]:
+            key, topic["partition_responses"] = topic_key(topic), []
+            entries += [(topic, key, entry) for entry in topic.pop("partition_data")]
         appends: list[_Append] = []
-        topics = request.body["topic_data"]
-        for topic in topics:
-            key, entries = topic_key(topic), topic.pop("partition_data")
-            topic["partition_responses"] = [self._accept(request, key, entry, appends) for entry in entries]
-        # The loop converts small requests itself. The size of compressed batches and of JSON does not bound their work.
-        is_simple = not any(append.topic.typed or append.source.codec != "none" for append in appends)
-        if is_simple and request.size <= SMALL_FRAME_BYTES:
-            return self._append(request, self._convert_all(appends))
+        if len(entries) <= ITEMS_PER_STEP and request.size <= SMALL_FRAME_BYTES:
+            for topic, key, entry in entries:
+                topic["partition_responses"].append(self._accept(request, key, entry, appends))
+            entries = []
+            # The loop converts a small request itself. The size of compressed batches and JSON does not bound the work.
+            if not any(append.topic.typed or append.source.codec != "none" for append in appends):
+                return self._append(request, self._convert_all(appends))
         request.connection.pause_reading()  # The next request must not overtake this one.
-        self._memory.charge(request.size)
-        return self._convert_on_pool(request, appends)
+        return self._convert_on_pool(request, entries, appends)
 
     def _accept(self, request: KafkaRequest, key: str | bytes, entry: Message, appends: list[_Append]) -> Message:
         """Adds the batch for one partition to `appends` unless it has already failed, and returns its response."""
@@ -97,26 +100,31 @@ class ProduceApi:
 
     # Converting
 
-    async def _convert_on_pool(self, request: KafkaRequest, appends: list[_Append]) -> Message | None:
+    async def _convert_on_pool(
+        self, request: KafkaRequest, entries: list[tuple[Message, str | bytes, Message]], appends: list[_Append]
+    ) -> Message | None:
+        """Accepts the remaining entries of a request, and converts and appends all of its batches."""
         context = self._context
         try:
+            async for topic, key, entry in in_steps(entries):
+                topic["partition_responses"].append(self._accept(request, key, entry, appends))
             converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
             appending = self._append(request, converted)
         finally:
-            self._memory.release(request.size)
             request.connection.resume_reading()
         return await appending
 
     def _convert_all(self, appends: list[_Append]) -> list[_Converted]:
         """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it.
 
-        Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error.
+        Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error. So do
+        the batches beyond the number that a native request may have, because they are all appended in one step.
         """
         now_ms = int(self._context.wall_clock() * 1000)
         batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
         converted, work = [], 0
         for append in appends:
-            if work >= MAX_WORK_BYTES:
+            if work >= MAX_WORK_BYTES or len(converted) >= MAX_SHORT_LIST:
                 append.fail(RequestTimeout("The request was too large for this batch. Send it again."))
                 continue
             cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
@@ -151,15 +159,15 @@ class ProduceApi:
                 append.response["log_start_offset"] = -1 if log is None else log.start_offset
             _complete(request, future)
 
-        size = request.size + sum(len(data) for _, _, data in converted)
-        self._memory.charge(size)
+        charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)
+        charges.hold(size)
         delayed = self._partitions.manager.append(
             [batch for _, batch, _ in converted],
             [data for _, _, data in converted],
             request.body["acks"],
             request.body["timeout"],
             partial(self._context.defer, self._context.responses, respond),
-            on_written=partial(self._memory.release, size),
+            on_written=partial(charges.release, size),
         )
         return future
 

@@ -12,35 +12,39 @@ Only produce requests overlap. A Kafka connection always has the client principa
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import logging
 import struct
 import time
+import types
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE, SMALL_FRAME_BYTES
-from rayqueue.net.server import Principal, ServerConnection
+from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.net.scheduler import Principal
+from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
-from rayqueue.protocol.kafka.codec import Message, Schema, load_schemas
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 SASL_MECHANISM = "PLAIN"
 # The maximum time for which a request waits while this process is starting.
 START_WAIT_S = 5.0
-# No flood of requests, on any number of connections, may delay the heartbeats by much more than this.
-MAX_ITERATION_S = 0.05
+# The memory that an array element takes in a decoded request and in its response.
+ELEMENT_BYTES = 512
 # The limit for all requests except Produce. The assignments in a SyncGroup request are the largest legitimate ones.
 MAX_REQUEST_BYTES = 8 << 20
 
 _RESPONSE_HEADER = struct.Struct(">ii")
+_FINISHED = object()
 _BEFORE_AUTHENTICATION = (apis.API_VERSIONS, apis.SASL_HANDSHAKE, apis.SASL_AUTHENTICATE)
 
 
@@ -50,6 +54,7 @@ class KafkaRequest:
 
     Attributes:
         size: The size of the request on the wire, in bytes.
+        memory_bytes: The estimated memory that the request takes until it has been answered.
     """
 
     version: int
@@ -57,6 +62,7 @@ class KafkaRequest:
     client_id: str
     connection: ServerConnection
     size: int
+    memory_bytes: int
 
     @property
     def client_host(self) -> str:
@@ -88,18 +94,7 @@ class KafkaServer:
         self.actor = actor
         self.handlers: dict[int, _Route] = {}
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
-        self._iteration_started_s: float | None = None
         actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
-
-    def is_busy(self) -> bool:
-        """Returns whether this loop iteration has exceeded `MAX_ITERATION_S`, so that further requests must wait."""
-        if self._iteration_started_s is None:
-            self._iteration_started_s = time.monotonic()
-            self.actor.loop.call_soon(self._end_iteration)
-        return time.monotonic() - self._iteration_started_s > MAX_ITERATION_S
-
-    def _end_iteration(self) -> None:
-        self._iteration_started_s = None
 
     def register(self, api: KafkaApi, handler: Handler, *, pipelined: bool = False) -> None:
         """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines."""
@@ -116,7 +111,12 @@ class _PendingResponse:
     schema: Schema
     started_s: float
     frame: bytes | bytearray | None = None
-    charged_bytes: int = 0
+
+
+@types.coroutine
+def _run_steps(steps: Steps[T]) -> Steps[T]:
+    """Makes the steps of the codec awaitable. Each `yield` has the effect of `asyncio.sleep(0)`."""
+    return (yield from steps)
 
 
 class KafkaSession:
@@ -163,14 +163,21 @@ class KafkaSession:
             version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
         if copy:
             frame = memoryview(frame.tobytes())
-        if (key, version) in self._server.schemas and self._actor.registered and not self._server.is_busy():
-            self._dispatch(api, version, frame)
-        else:
-            self._connection.pause_reading()
-            self._actor.spawn(self._dispatch_when_ready(api, version, frame))
+        steps = None
+        if (key, version) in self._server.schemas and self._actor.registered:
+            steps = self._dispatch(api, version, frame)
+            if next(steps, _FINISHED) is _FINISHED:
+                return
+        self._connection.pause_reading()
+        # The number of elements is not known yet. An entry for a topic or a partition has at least four bytes.
+        size = len(frame) + min(len(frame) // 4, MAX_ELEMENTS) * ELEMENT_BYTES
+        self._connection.start_handler(self._dispatch_later(api, version, frame, steps), size)
 
-    async def _dispatch_when_ready(self, api: KafkaApi, version: int, frame: memoryview) -> None:
-        """Waits for what a request needs. Schemas are loaded on first use, so other clusters do not pay for them."""
+    async def _dispatch_later(self, api: KafkaApi, version: int, frame: memoryview, steps: Steps[None] | None) -> None:
+        """Runs the remaining steps of a long request, or all steps of a request for which the server was not ready.
+
+        Schemas are loaded on first use, so that clusters without Kafka clients do not pay for them.
+        """
         actor = self._actor
         try:
             if (api.key, version) not in self._server.schemas:
@@ -178,15 +185,14 @@ class KafkaSession:
             # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")
-            while self._server.is_busy():
-                await asyncio.sleep(0)
             if not self._connection.closed:
-                self._dispatch(api, version, frame)
+                await _run_steps(steps or self._dispatch(api, version, frame))
         except Exception as error:
             self._fail(api, error)
         self._connection.resume_reading()
 
-    def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> None:
+    def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> Steps[None]:
+        """Decodes a request and calls its handler."""
         connection = self._connection
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
@@ -198,47 +204,42 @@ class KafkaSession:
         client_id = str(frame[REQUEST_HEADER_END:body_at][:MAX_CLIENT_ID_BYTES], "utf-8", "replace")
         if client_id and not connection.client_id:
             connection.client_id = repr(client_id)
-        body = request_schema.decode(frame, body_at, has_tagged_header=request_schema.flexible)
+        reader = Reader(frame, body_at)
+        body = yield from request_schema.decode_in_steps(reader, request_schema.flexible)
 
         pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
         self._pending.append(pending)
-        response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame)))
+        size = len(frame) + reader.elements * ELEMENT_BYTES
+        response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
         if not inspect.isawaitable(response):
-            self._respond(pending, response)
+            yield from self._respond(pending, response)
         elif pipelined:
             connection.request_started()
-            self._finish_later(pending, response, connection.request_finished)
+            connection.start_handler(self._respond_later(pending, response, connection.request_finished), size)
         else:
             connection.pause_reading()
-            self._finish_later(pending, response, connection.resume_reading)
-            if len(frame) > SMALL_FRAME_BYTES:  # The handler keeps the request while it waits.
-                self._actor.server.memory.charge(len(frame))
-                pending.charged_bytes = len(frame)
+            connection.start_handler(self._respond_later(pending, response, connection.resume_reading), size)
 
     # Responding
 
-    def _finish_later(
+    async def _respond_later(
         self, pending: _PendingResponse, response: Awaitable[Message | None], on_done: Callable[[], None]
     ) -> None:
-        def finish(task: asyncio.Future[Message | None]) -> None:
-            try:
-                if not task.cancelled():
-                    self._respond(pending, task.result())
-            except Exception as error:
-                self._fail(pending.api, error)
-            self._actor.server.memory.release(pending.charged_bytes)
-            on_done()
+        try:
+            await _run_steps(self._respond(pending, await response))
+        except Exception as error:
+            self._fail(pending.api, error)
+        on_done()
 
-        self._actor.server.track(response).add_done_callback(finish)
-
-    def _respond(self, pending: _PendingResponse, response: Message | None) -> None:
+    def _respond(self, pending: _PendingResponse, response: Message | None) -> Steps[None]:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
-        if response is None:
+        if response is None or self._connection.closed:
             pending.frame = b""
         else:
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
-            frame = pending.schema.encode(response, bytearray(_RESPONSE_HEADER.size + has_tagged_fields))
+            header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)
+            frame = yield from pending.schema.encode_in_steps(response, header)
             _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
             pending.frame = frame
         while self._pending and (ready := self._pending[0].frame) is not None:

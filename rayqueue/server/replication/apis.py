@@ -13,7 +13,6 @@ from typing import TypeVar
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.concurrency import STEP_SIZE, map_in_steps
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicas,
@@ -26,8 +25,9 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batches import Entries, decode, unpack_entries
 from rayqueue.net import framing
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.net.server import Principal, Server, ServerConnection
+from rayqueue.net.framing import Buffer
+from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, map_in_steps
+from rayqueue.net.server import Server, ServerConnection
 from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty, encode
@@ -42,6 +42,8 @@ Result = TypeVar("Result")
 TimestampLookup = Callable[[], tuple[int, int] | None]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
+# A smaller produce request is not charged to the memory account. `max.in.flight.requests` bounds the sum of them.
+MIN_CHARGED_BYTES = 2048
 MAX_SPLITS_PER_RESPONSE = 65_536
 # The client continues a search for written records that stops at one of these limits.
 MAX_SEARCHED_BATCHES = 1 << 20
@@ -56,7 +58,6 @@ class ProduceSession:
     ) -> None:
         self._shared_memory = shared_memory
         self._manager = manager
-        self._server = server
         self._connection = connection
         self._is_member = connection.principal is Principal.MEMBER
         self._in_flight: deque[tuple[int, DelayedProduce, float, rpc.ProduceRequest]] = deque()
@@ -73,6 +74,10 @@ class ProduceSession:
         """
         started_s = perf_counter()
         if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
+            size = sum(batch.size for batch in request.batches)
+            if not connection.charges.may_use(size):
+                connection.postpone(size, partial(self._handle_postponed, correlation_id, request, buffers))
+                return
             # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
             buffers = self._shared_memory.copy_batches(request.batches, buffers)
         if not buffers or len(buffers) != len(request.batches) or request.acks not in (-1, 0, 1):
@@ -80,9 +85,9 @@ class ProduceSession:
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
             )
         on_written, size = None, sum(map(len, buffers))
-        if size > SMALL_FRAME_BYTES:
-            self._server.memory.charge(size)
-            on_written = partial(self._server.memory.release, size)
+        if size > MIN_CHARGED_BYTES and not self._is_member:
+            connection.charges.hold(size)
+            on_written = partial(connection.charges.release, size)
         connection.request_started()
         delayed = self._manager.append(
             request.batches,
@@ -94,6 +99,10 @@ class ProduceSession:
             on_written=on_written,
         )
         self._in_flight.append((correlation_id, delayed, started_s, request))
+
+    def _handle_postponed(self, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]) -> None:
+        self.handle(self._connection, correlation_id, request, buffers)
+        self._connection.charges.request_dispatched()
 
     def _respond(self) -> None:
         frames: list[Buffer] = []
@@ -213,8 +222,8 @@ class ReplicaApis:
         """
         context = self._manager.context
         results: list[rpc.OffsetResult] = []
-        for start in range(0, len(request.queries), STEP_SIZE):
-            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + STEP_SIZE]]
+        for start in range(0, len(request.queries), CONCURRENT_CALLS):
+            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + CONCURRENT_CALLS]]
             running = context.loop.run_in_executor(context.read_pool, _find_timestamps, lookups)
             if not (await asyncio.wait([running], timeout=context.config.log_io_timeout_ms / 1000))[0]:
                 running.cancel()

@@ -13,6 +13,7 @@ import msgspec
 
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
+from rayqueue.net import scheduler as net_scheduler
 from rayqueue.net.server import Server
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.controller import RegisterBroker, RegisterReplicaActor
@@ -201,7 +202,8 @@ class ReplicaProcess:
         manager.unclean_start = state.unclean
         manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
-        self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN)
+        scheduler = net_scheduler.Scheduler(self.loop.time, self.loop.time)
+        self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN, scheduler=scheduler)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
         broker.network.listeners[broker_id] = self.loop, self._server
 

@@ -84,6 +84,9 @@ class Transport(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Does nothing. The network's window applies instead, so that small messages can cause backpressure."""
 
+    def get_write_buffer_size(self) -> int:
+        return 0 if self._writing else self._unread_bytes
+
     def write(self, data: Any) -> None:
         if self.closing or not self._loop.alive:
             return

@@ -1,0 +1,240 @@
+"""The account of the memory that a process uses for the requests and the responses of its clients.
+
+Only bytes that exist are charged. A request is charged as it arrives, and until its handler has finished. A response is
+charged from the read that produces it until it has been sent. Each direction has half of `queued.max.bytes`, so clients
+that do not read cannot block producers.
+
+* While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. Incomplete requests
+  could fill the budget and then wait for each other, so one connection at a time may finish its request.
+* While the responses exceed their budget, fetches wait before they read records.
+* While a budget is exceeded, a peer that keeps memory in use because it does not send or read is disconnected.
+
+All methods must be called on the process's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
+from rayqueue.net.framing import SMALL_FRAME_BYTES
+
+ALLOWANCE_BYTES = 2 * SMALL_FRAME_BYTES
+
+# A peer has stalled if it transfers less than this fraction of its charged bytes in this many consecutive checks.
+MIN_PROGRESS = 1 / 8
+STALLED_CHECKS = 4
+CHECK_INTERVAL_S = 0.5
+
+
+class ChargedConnection(Protocol):
+    """What the account needs to know about a connection."""
+
+    def buffered_bytes(self) -> int:
+        """Returns the number of written bytes that have not been sent."""
+
+    def evict(self) -> None:
+        """Closes the connection because it has stalled."""
+
+
+class MemoryAccount:
+    """The sums of the charges of all connections. `Charges` changes them.
+
+    Attributes:
+        limit_bytes: The budget for both directions together.
+        arriving_bytes: The size of the requests that have not reached a handler.
+        held_bytes: The size of the requests that handlers are using.
+        response_bytes: The size of the responses that are being read or sent.
+        requests_are_full: Whether the requests exceed their budget.
+        waiting_for_peer: The connections that have arriving or unsent bytes.
+        waiting_to_read: The connections that wait for the budget, with the size that they need and their callback.
+        waiting_to_respond: The futures of the fetches that wait for the budget.
+        finishing: The connection that may finish its request although the budget is exceeded.
+        evictions: The number of stalled connections that were closed.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self.arriving_bytes = 0
+        self.held_bytes = 0
+        self.response_bytes = 0
+        self.requests_are_full = False
+        self.waiting_for_peer: dict[Charges, None] = {}
+        self.waiting_to_read: dict[Charges, tuple[int, Callable[[], None]]] = {}
+        self.waiting_to_respond: list[asyncio.Future[None]] = []
+        self.finishing: Charges | None = None
+        self.evictions = 0
+        self._prefers_smallest = False
+        self._check_is_scheduled = False
+
+    @property
+    def responses_are_full(self) -> bool:
+        """Whether the responses exceed their budget."""
+        return 2 * self.response_bytes >= self.limit_bytes
+
+    def update(self) -> None:
+        """Resumes the connections that can continue after a change, and starts looking for stalled ones."""
+        self.requests_are_full = 2 * (self.arriving_bytes + self.held_bytes) >= self.limit_bytes
+        if self.waiting_to_read:
+            self._resume_readers()
+        if self.waiting_to_respond and not self.responses_are_full:
+            waiting, self.waiting_to_respond = self.waiting_to_respond, []
+            for future in waiting:
+                if not future.done():
+                    future.set_result(None)
+        if not self._check_is_scheduled and (self.requests_are_full or self.responses_are_full):
+            self._check_is_scheduled = True
+            asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._evict_stalled)
+
+    def _resume_readers(self) -> None:
+        waiting = self.waiting_to_read
+        if not self.requests_are_full:
+            self.waiting_to_read = {}
+            for _, resume in sorted(waiting.values(), key=lambda waiter: waiter[0]):
+                resume()
+        elif self.finishing is None and 4 * self.held_bytes < self.limit_bytes:
+            # The smallest and the oldest request alternate, so that neither kind waits for all of the others.
+            self._prefers_smallest = not self._prefers_smallest
+            chosen = min(waiting, key=lambda one: waiting[one][0]) if self._prefers_smallest else next(iter(waiting))
+            self.finishing = chosen
+            waiting.pop(chosen)[1]()
+
+    def _evict_stalled(self) -> None:
+        # Only fetches wait for the budget. If other responses have used it twice over, a peer gets less time to read.
+        response_checks = 1 if self.response_bytes >= self.limit_bytes else STALLED_CHECKS
+        requests_are_full, responses_are_full = self.requests_are_full, self.responses_are_full
+        for charges in list(self.waiting_for_peer):
+            without_sending, without_reading = charges.count_stalled_checks()
+            if (requests_are_full and without_sending >= STALLED_CHECKS) or (
+                responses_are_full and without_reading >= response_checks
+            ):
+                self.evictions += 1
+                charges.connection.evict()
+        self._check_is_scheduled = False
+        self.update()
+
+
+class _Progress:
+    """Counts the consecutive checks in which a peer has not made enough progress in one direction."""
+
+    __slots__ = ("_checks", "_transferred")
+
+    def __init__(self) -> None:
+        self._checks = 0
+        self._transferred = -1
+
+    def check(self, transferred: int, charged: int) -> int:
+        """Returns the number of such checks. `transferred` is the total number of bytes so far."""
+        if not charged or self._transferred < 0 or transferred - self._transferred >= charged * MIN_PROGRESS:
+            self._checks, self._transferred = 0, transferred
+        else:
+            self._checks += 1
+        return self._checks
+
+    def reset(self) -> None:
+        """Makes the next check the first one."""
+        self._transferred = -1
+
+
+class Charges:
+    """The part of the account that belongs to one connection.
+
+    Attributes:
+        is_paused: Whether the server has stopped reading, so that the peer cannot be blamed for a lack of progress.
+    """
+
+    def __init__(self, account: MemoryAccount, connection: ChargedConnection) -> None:
+        self.account = account
+        self.connection = connection
+        self.is_paused = False
+        self._arriving = 0
+        self._held = 0
+        self._unsent = 0
+        self._sending = _Progress()
+        self._reading = _Progress()
+
+    # Requests
+
+    def set_arriving(self, size: int) -> None:
+        """Sets the number of received bytes that have not reached a handler."""
+        if size < self._arriving:
+            self._sending.reset()
+        self.account.arriving_bytes += size - self._arriving
+        self._arriving = size
+        self._update()
+
+    def hold(self, size: int) -> None:
+        """Charges memory that a handler uses for a request."""
+        self._held += size
+        self.account.held_bytes += size
+        self.account.update()
+
+    def release(self, size: int) -> None:
+        """Undoes `hold`."""
+        self.hold(-size)
+
+    def may_use(self, size: int) -> bool:
+        """Returns whether the connection may continue with a request that needs `size` bytes."""
+        account = self.account
+        return not account.requests_are_full or account.finishing is self or self._held + size <= ALLOWANCE_BYTES
+
+    def wait_to_read(self, size: int, resume: Callable[[], None]) -> None:
+        """Calls `resume` when the connection should check `may_use` again. The callback must not change the account."""
+        self.account.waiting_to_read[self] = size, resume
+        self.account.update()
+
+    def request_dispatched(self) -> None:
+        """Lets another connection exceed the budget, if this one has done so."""
+        if self.account.finishing is self:
+            self.account.finishing = None
+            self.account.update()
+
+    # Responses
+
+    async def wait_to_respond(self) -> None:
+        """Returns when the responses are within their budget."""
+        while self.account.responses_are_full:
+            future = asyncio.get_running_loop().create_future()
+            self.account.waiting_to_respond.append(future)
+            await future
+
+    def add_response(self, size: int) -> None:
+        """Charges records that are being read for a response. A negative size releases them."""
+        self.account.response_bytes += size
+        self.account.update()
+
+    def add_unsent(self, size: int) -> None:
+        """Charges bytes that the transport has buffered, until `all_sent`."""
+        self._unsent += size
+        self.account.response_bytes += size
+        self._update()
+
+    def all_sent(self) -> None:
+        """Releases the bytes of `add_unsent`."""
+        self._reading.reset()
+        self.add_unsent(-self._unsent)
+
+    # Stalls
+
+    def count_stalled_checks(self) -> tuple[int, int]:
+        """Returns for how many checks the peer has failed to send its request, and to read its responses."""
+        sent = self._unsent - self.connection.buffered_bytes()
+        return (
+            self._sending.check(self._arriving, 0 if self.is_paused else self._arriving),
+            self._reading.check(sent, self._unsent),
+        )
+
+    def close(self) -> None:
+        """Releases the bytes of the transport. Handlers release theirs when they finish."""
+        self.account.waiting_to_read.pop(self, None)
+        self.set_arriving(0)
+        self.all_sent()
+        self.request_dispatched()
+
+    def _update(self) -> None:
+        if self._arriving or self._unsent:
+            self.account.waiting_for_peer[self] = None
+        else:
+            self.account.waiting_for_peer.pop(self, None)
+        self.account.update()

@@ -1,0 +1,253 @@
+"""The scheduler through which a process does all work for its clients.
+
+Heartbeats and replication are ordinary callbacks of the event loop. Work for a client is a series of *steps*. A step is
+the handling of one frame, a part of a TLS handshake, or the code of a handler between two `await` expressions. A
+handler whose work grows with its input ends a step with `await asyncio.sleep(0)`, or it iterates with `in_steps`.
+
+Steps run immediately until they have used `ROUND_S`. After that they wait in one of four lanes, and each iteration of
+the loop serves one lane for `ROUND_S`. The lanes get equal shares of the time:
+
+* Connections whose recent turns were short take turns in the *light* lane, so they never queue behind expensive work.
+* The other connections take turns in the *heavy* lane.
+* Handlers that have computed for `LONG_HANDLER_S` finish one after the other in the *long* lane. Taking turns would
+  keep the partial results of all of them in memory.
+* Peers that have not authenticated share one lane. The newest is first, so that a backlog does not block a real client.
+
+All methods must be called on the process's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import time
+import types
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
+from contextvars import Context, ContextVar
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+Result = TypeVar("Result")
+Step = Callable[[], None]
+
+ROUND_S = 0.005
+TURN_S = 0.002
+# A connection is light while the moving average of the CPU time of its turns is below this value.
+LIGHT_TURN_S = 0.001
+LONG_HANDLER_S = 0.02
+# A heartbeat needs several iterations of the loop. After a round that took this long, the scheduler therefore rests for
+# a fraction of the round's time.
+OVERRUN_S = 0.05
+REST_FRACTION = 0.1
+
+ITEMS_PER_STEP = 100
+CONCURRENT_CALLS = 32
+
+_LATEST_TURN_WEIGHT = 0.25
+
+
+class Principal(enum.Enum):
+    """What a connection has authenticated as."""
+
+    NONE = "unauthenticated"
+    CLIENT = "client"
+    MEMBER = "cluster member"
+
+
+class Share:
+    """The claim of one connection to the time of the event loop.
+
+    Attributes:
+        principal: What the peer has authenticated as.
+        steps: The steps that wait for a turn, in the order in which they run.
+        turn_s: The moving average of the CPU time of its turns.
+    """
+
+    __slots__ = ("principal", "steps", "turn_s")
+
+    def __init__(self, principal: Principal = Principal.NONE) -> None:
+        self.principal = principal
+        self.steps: deque[Step] = deque()
+        self.turn_s = 0.0
+
+
+class _Lane:
+    """The shares that wait for a turn, and the time that the lane has used."""
+
+    def __init__(self) -> None:
+        self.shares: deque[Share] = deque()
+        self.used_s = 0.0
+
+
+class _Turn(asyncio.Future[None]):
+    """Resumes the task that awaits it inside a step. An ordinary future would resume it in the next iteration."""
+
+    def __init__(self, submit: Callable[[Step], None]) -> None:
+        super().__init__()
+        self._submit = submit
+
+    def add_done_callback(self, resume: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        def step() -> None:
+            self.set_result(None)
+            (context or Context()).run(resume, self)
+
+        self._submit(step)
+
+    def cancel(self, msg: Any = None) -> bool:
+        return False  # The task then raises `CancelledError` when it is resumed.
+
+
+# Wraps the calls that the current handler runs concurrently, so that they use the handler's share.
+_in_turns_of_handler: ContextVar[Callable[[Awaitable[Any]], Awaitable[Any]]] = ContextVar("in_turns_of_handler")
+
+
+class Scheduler:
+    """Divides the time of one event loop among the clients.
+
+    Args:
+        clock: Returns the elapsed time in seconds, which limits the rounds and the turns.
+        cpu_clock: Returns the thread's CPU time in seconds, which decides whether a connection is light.
+
+    Attributes:
+        remaining_s: The time for which steps may still run without waiting. The record path saves the call of `run`
+            by checking that this value is positive, and by subtracting its own time.
+    """
+
+    def __init__(
+        self, clock: Callable[[], float] = time.perf_counter, cpu_clock: Callable[[], float] = time.thread_time
+    ) -> None:
+        self.clock = clock
+        self.remaining_s = ROUND_S
+        self._cpu_clock = cpu_clock
+        self._lanes = self._light, self._heavy, self._long, self._unauthenticated = _Lane(), _Lane(), _Lane(), _Lane()
+        self._long_handlers = Share(Principal.CLIENT)
+        self._running: Share | None = None
+        self._round_is_scheduled = False
+        self._least_used_s = 0.0
+
+    def run(self, share: Share, step: Step) -> None:
+        """Runs a step now if there is time left, and otherwise in the share's next turn."""
+        if self.remaining_s > 0:
+            self._run_step(step)
+        else:
+            self.submit(share, step)
+
+    def submit(self, share: Share, step: Step) -> None:
+        """Runs a step in a turn of the share, after the share's earlier steps. The step must not raise an exception."""
+        share.steps.append(step)
+        if len(share.steps) == 1 and share is not self._running:
+            self._enqueue(share)
+        if not self._round_is_scheduled:
+            self._round_is_scheduled, self.remaining_s = True, 0.0
+            asyncio.get_running_loop().call_soon(self._run_round)
+
+    async def in_turns(self, share: Share, handler: Awaitable[T]) -> T:
+        """Awaits a handler, and runs each part of it between two suspensions as a step of the share."""
+        _in_turns_of_handler.set(partial(self.in_turns, share))
+        return await self._drive(share, handler.__await__())
+
+    @types.coroutine
+    def _drive(self, share: Share, handler: Generator[Any, None, T]) -> Generator[Any, None, T]:
+        error: BaseException | None = None
+        computed_s, has_yielded = 0.0, False
+        while True:
+            if self.remaining_s <= 0:
+                is_long = has_yielded and computed_s >= LONG_HANDLER_S
+                try:
+                    yield from _Turn(self._submit_long if is_long else partial(self.submit, share))
+                except BaseException as interruption:
+                    error = interruption
+            started_s = self.clock()
+            try:
+                awaited = handler.send(None) if error is None else handler.throw(error)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            finally:
+                error, elapsed_s = None, self.clock() - started_s
+                self.remaining_s -= elapsed_s
+                computed_s += elapsed_s
+            has_yielded = awaited is None
+            if not has_yielded:
+                try:
+                    yield awaited
+                except BaseException as interruption:
+                    error = interruption
+
+    def _submit_long(self, step: Step) -> None:
+        if self._running is self._long_handlers:
+            self._long_handlers.steps.appendleft(step)  # The handler keeps its place until it finishes or waits.
+        else:
+            self.submit(self._long_handlers, step)
+
+    def _enqueue(self, share: Share) -> None:
+        if share is self._long_handlers:
+            lane = self._long
+        elif share.principal is Principal.NONE:
+            lane = self._unauthenticated
+        else:
+            lane = self._light if share.turn_s < LIGHT_TURN_S else self._heavy
+        lane.used_s = max(lane.used_s, self._least_used_s)  # A lane cannot save up time while it is empty.
+        if lane is self._unauthenticated:
+            lane.shares.appendleft(share)
+        else:
+            lane.shares.append(share)
+
+    def _run_round(self) -> None:
+        started_s, used_s = self.clock(), 0.0
+        lane = min((lane for lane in self._lanes if lane.shares), key=lambda lane: lane.used_s, default=None)
+        if lane is not None:
+            self._least_used_s = lane.used_s
+            while lane.shares and used_s < ROUND_S:
+                used_s += self._run_turn(lane.shares.popleft())
+            lane.used_s += used_s
+        loop, elapsed_s = asyncio.get_running_loop(), self.clock() - started_s
+        self.remaining_s = 0.0
+        if elapsed_s > OVERRUN_S:
+            loop.call_later(elapsed_s * REST_FRACTION, self._run_round)
+        elif any(lane.shares for lane in self._lanes):
+            loop.call_soon(self._run_round)
+        else:
+            self._round_is_scheduled, self.remaining_s = False, ROUND_S
+
+    def _run_turn(self, share: Share) -> float:
+        """Runs steps of a share for `TURN_S`, and returns the time that they used."""
+        started_s = self._cpu_clock()
+        self._running, self.remaining_s = share, TURN_S
+        while share.steps and self.remaining_s > 0:
+            self._run_step(share.steps.popleft())
+        self._running = None
+        share.turn_s += (self._cpu_clock() - started_s - share.turn_s) * _LATEST_TURN_WEIGHT
+        if share.steps:
+            self._enqueue(share)
+        return TURN_S - self.remaining_s
+
+    def _run_step(self, step: Step) -> None:
+        started_s, remaining_s = self.clock(), self.remaining_s
+        step()
+        # The step may have subtracted a part of its time already, or the estimated time of work that it has started.
+        self.remaining_s = min(self.remaining_s, remaining_s - (self.clock() - started_s))
+
+
+async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterates over a copy of the items, and ends the step after every `ITEMS_PER_STEP` of them."""
+    for number, item in enumerate(list(items), 1):
+        yield item
+        if not number % ITEMS_PER_STEP:
+            await asyncio.sleep(0)
+
+
+async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterable[T]) -> list[Result]:
+    """Returns the result of `function` for each item, in the order of the items.
+
+    `CONCURRENT_CALLS` calls overlap their waiting. In a handler, their steps belong to the handler's connection.
+    """
+    in_turns = _in_turns_of_handler.get(lambda call: call)
+    results: list[Result] = []
+    remaining = iter(items)
+    while calls := [in_turns(function(item)) for item in islice(remaining, CONCURRENT_CALLS)]:
+        results += await asyncio.gather(*calls)
+    return results
