@@ -122,11 +122,11 @@ class _Progress:
 
     def __init__(self) -> None:
         self._checks = 0
-        self._transferred = -1
+        self._transferred: int | None = None
 
     def check(self, transferred: int, charged: int) -> int:
         """Returns the number of such checks. `transferred` is the total number of bytes so far."""
-        if not charged or self._transferred < 0 or transferred - self._transferred >= charged * MIN_PROGRESS:
+        if not charged or self._transferred is None or transferred - self._transferred >= charged * MIN_PROGRESS:
             self._checks, self._transferred = 0, transferred
         else:
             self._checks += 1
@@ -134,7 +134,7 @@ class _Progress:
 
     def reset(self) -> None:
         """Makes the next check the first one."""
-        self._transferred = -1
+        self._transferred = None
 
 
 class Charges:
@@ -218,12 +218,11 @@ class Charges:
     # Stalls
 
     def count_stalled_checks(self) -> tuple[int, int]:
-        """Returns for how many checks the peer has failed to send its request, and to read its responses."""
-        sent = self._unsent - self.connection.buffered_bytes()
-        return (
-            self._sending.check(self._arriving, 0 if self.is_paused else self._arriving),
-            self._reading.check(sent, self._unsent),
-        )
+        """Returns for how many checks the peer has failed to complete its request, and to read its responses."""
+        without_sending = self._sending.check(self._arriving, 0 if self.is_paused else self._arriving)
+        without_reading = self._reading.check(self._unsent - self.connection.buffered_bytes(), self._unsent)
+        # The server does not read the rest of a request until the peer has read its responses.
+        return max(without_sending, without_reading if self._arriving else 0), without_reading
 
     def close(self) -> None:
         """Releases the bytes of the transport. Handlers release theirs when they finish."""

@@ -100,8 +100,7 @@ class _Turn(asyncio.Future[None]):
         return False  # The task then raises `CancelledError` when it is resumed.
 
 
-# Wraps the calls that the current handler runs concurrently, so that they use the handler's share.
-_in_turns_of_handler: ContextVar[Callable[[Awaitable[Any]], Awaitable[Any]]] = ContextVar("in_turns_of_handler")
+_current_handler: ContextVar[tuple[Scheduler, Share] | None] = ContextVar("current_handler", default=None)
 
 
 class Scheduler:
@@ -146,7 +145,7 @@ class Scheduler:
 
     async def in_turns(self, share: Share, handler: Awaitable[T]) -> T:
         """Awaits a handler, and runs each part of it between two suspensions as a step of the share."""
-        _in_turns_of_handler.set(partial(self.in_turns, share))
+        _current_handler.set((self, share))
         return await self._drive(share, handler.__await__())
 
     @types.coroutine
@@ -158,8 +157,8 @@ class Scheduler:
                 is_long = has_yielded and computed_s >= LONG_HANDLER_S
                 try:
                     yield from _Turn(self._submit_long if is_long else partial(self.submit, share))
-                except BaseException as interruption:
-                    error = interruption
+                except asyncio.CancelledError as cancellation:
+                    error = cancellation
             started_s = self.clock()
             try:
                 awaited = handler.send(None) if error is None else handler.throw(error)
@@ -174,8 +173,8 @@ class Scheduler:
             if not has_yielded:
                 try:
                     yield awaited
-                except BaseException as interruption:
-                    error = interruption
+                except (Exception, asyncio.CancelledError) as failure:
+                    error = failure
 
     def _submit_long(self, step: Step) -> None:
         if self._running is self._long_handlers:
@@ -232,11 +231,18 @@ class Scheduler:
         self.remaining_s = min(self.remaining_s, remaining_s - (self.clock() - started_s))
 
 
+def current_share() -> Share | None:
+    """Returns the share of the connection whose handler is running, or None outside a handler."""
+    handler = _current_handler.get()
+    return None if handler is None else handler[1]
+
+
 async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
-    """Iterates over a copy of the items, and ends the step after every `ITEMS_PER_STEP` of them."""
-    for number, item in enumerate(list(items), 1):
+    """Iterates over a copy of the items. A step ends after every `ITEMS_PER_STEP` of them, and after the last one."""
+    copy = list(items)
+    for number, item in enumerate(copy, 1):
         yield item
-        if not number % ITEMS_PER_STEP:
+        if not number % ITEMS_PER_STEP or number == len(copy):
             await asyncio.sleep(0)
 
 
@@ -245,9 +251,16 @@ async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterab
 
     `CONCURRENT_CALLS` calls overlap their waiting. In a handler, their steps belong to the handler's connection.
     """
-    in_turns = _in_turns_of_handler.get(lambda call: call)
+    handler = _current_handler.get()
+
+    async def call(item: T) -> Result:
+        if handler is None:
+            return await function(item)
+        scheduler, share = handler
+        return await scheduler.in_turns(share, function(item))
+
     results: list[Result] = []
     remaining = iter(items)
-    while calls := [in_turns(function(item)) for item in islice(remaining, CONCURRENT_CALLS)]:
+    while calls := [call(item) for item in islice(remaining, CONCURRENT_CALLS)]:
         results += await asyncio.gather(*calls)
     return results

@@ -318,7 +318,7 @@ class Server:
 
         connection.request_started()
         if api.is_client_work:
-            connection.start_handler(finish(), connection.request_bytes)
+            connection.start_handler(finish(), connection.request_bytes, response)
         else:
             self.track(finish())
 
@@ -401,12 +401,22 @@ class ServerConnection(Connection):
         own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
         return bool(own and peer and own[0] == peer[0])
 
-    def start_handler(self, handler: Awaitable[None], size: int) -> None:
-        """Runs a handler in the turns of this connection, and charges `size` bytes until it has finished."""
-        size += HANDLER_BYTES
-        self.charges.hold(size)
-        task = self._server.track(self.scheduler.in_turns(self.share, handler))
-        task.add_done_callback(lambda _: self.charges.release(size))
+    def start_handler(self, handler: Awaitable[None], size: int, awaited: Awaitable[Any] | None = None) -> None:
+        """Runs a handler in the turns of this connection.
+
+        Args:
+            handler: The coroutine that responds to a request.
+            size: The memory that is charged until the handler has finished, in bytes.
+            awaited: What the handler is going to await. It is discarded if the server closes before the first turn.
+        """
+
+        def release(_: asyncio.Task[None]) -> None:
+            self.charges.release(size + HANDLER_BYTES)
+            for coroutine in filter(inspect.iscoroutine, (handler, awaited)):
+                coroutine.close()
+
+        self.charges.hold(size + HANDLER_BYTES)
+        self._server.track(self.scheduler.in_turns(self.share, handler)).add_done_callback(release)
 
     # Responding
 

@@ -12,12 +12,12 @@ from msgspec import inspect
 
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
 from rayqueue.format.batch_header import COMPRESSION_CODES
+from rayqueue.net.scheduler import ITEMS_PER_STEP
 from rayqueue.protocol import controller, groups, replica
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
 from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
-from rayqueue.server.replication.fetch_session import SUBSCRIPTIONS_PER_STEP
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import unique_name
@@ -67,7 +67,7 @@ def test_fetch_with_too_many_subscriptions_is_rejected(wire: WireClient, topic: 
 
 def test_large_fetch_is_applied_in_steps_and_before_later_requests(wire: WireClient, topic: TopicInfo):
     produce(wire.connect(topic), batch_of(topic, [b"a"]))
-    count, reader = 3 * SUBSCRIPTIONS_PER_STEP, Reader(wire.connect(topic))
+    count, reader = 300 * ITEMS_PER_STEP, Reader(wire.connect(topic))
     unknown = [FetchPartition(number, b"", 0, 0, -1, False) for number in range(2, count + 2)]
     reader.connection.send(FETCH, FetchRequest([*unknown, FetchPartition(1, topic.topic_id, 0, 0, -1, False)], [], 999))
     reader.connection.send(FETCH, FetchRequest([], [], 0))
@@ -81,7 +81,7 @@ def test_large_fetch_is_applied_in_steps_and_before_later_requests(wire: WireCli
 
 def test_large_fetch_with_negative_credit_closes_only_its_connection(wire: WireClient, topic: TopicInfo):
     with pytest.raises(errors.ProtocolError):
-        wire.connect(topic).call(FETCH, FetchRequest([], list(range(2 * SUBSCRIPTIONS_PER_STEP)), -1), TIMEOUT_S)
+        wire.connect(topic).call(FETCH, FetchRequest([], list(range(2 * ITEMS_PER_STEP)), -1), TIMEOUT_S)
     assert not produce(wire.connect(topic), batch_of(topic, [b"a"])).error
 
 

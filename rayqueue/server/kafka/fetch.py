@@ -14,6 +14,8 @@ import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, StorageError
 from rayqueue.format.batches import unpack_entries
+from rayqueue.net.memory import ALLOWANCE_BYTES, Charges
+from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
@@ -21,12 +23,13 @@ from rayqueue.protocol.kafka.records import RecordRun
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, json_codec, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
-from rayqueue.server.replication.context import READ_THREADS
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 from rayqueue.server.storage.log import Log
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.
 MAX_WAIT_S = 30.0
+# A fetch that keeps much memory in use while it waits checks at this interval whether other clients need that memory.
+MEMORY_CHECK_INTERVAL_S = 0.5
 MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
 
@@ -55,10 +58,12 @@ class _ResponseSize:
     """The size of the records in a response.
 
     Attributes:
+        charges: The connection's account, to which `used_bytes` are charged.
         is_full: Whether no further partition is read.
         is_complete: Whether the response must be sent without waiting for `min_bytes`.
     """
 
+    charges: Charges
     max_bytes: int
     used_bytes: int = 0
     is_full: bool = False
@@ -153,8 +158,6 @@ class FetchApi:
         self._partitions = partitions
         self._context = partitions.manager.context
         self._remainders = RemainderCache(self._context.loop)
-        # Conversions leave a thread of the read pool for followers and native consumers.
-        self._converting = asyncio.Semaphore(READ_THREADS - 1)
         server.register(apis.FETCH, self._fetch)
 
     async def _fetch(self, request: KafkaRequest) -> Message:
@@ -162,27 +165,27 @@ class FetchApi:
         if body.get("session_id", 0) != 0:
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
         distinct: dict[tuple[str | bytes, int], _PartitionFetch] = {}
-        for topic in body["topics"]:
+        async for topic in in_steps(body["topics"]):
             key, entries, topic["partitions"] = topic_key(topic), topic["partitions"], []
-            for entry in entries:
+            async for entry in in_steps(entries):
                 if (key, entry["partition"]) not in distinct:
                     fetch = distinct[key, entry["partition"]] = _start_fetch(key, entry)
                     topic["partitions"].append(fetch.response)
         fetches = list(distinct.values())
         max_bytes = min(body["max_bytes"], self._context.config.fetch_max_bytes)
-        await self._read_until(fetches, body["min_bytes"], max_bytes, min(body["max_wait"] / 1000, MAX_WAIT_S))
+        await self._read_until(request, fetches, max_bytes)
         for fetch in fetches:
             fetch.response["records"] = b"".join(fetch.batches)
         return {"responses": body["topics"]}
 
-    async def _read_until(self, fetches: list[_PartitionFetch], min_bytes: int, max_bytes: int, wait_s: float) -> None:
+    async def _read_until(self, request: KafkaRequest, fetches: list[_PartitionFetch], max_bytes: int) -> None:
         """Reads until the response has `min_bytes`, a partition has an error or is full, or the time has passed."""
-        loop = self._context.loop
-        deadline_s, delayed = loop.time() + wait_s, DelayedFetch(loop)
-        size = _ResponseSize(max_bytes, is_complete=not fetches)
+        loop, charges, min_bytes = self._context.loop, request.connection.charges, request.body["min_bytes"]
+        deadline_s, delayed = loop.time() + min(request.body["max_wait"] / 1000, MAX_WAIT_S), DelayedFetch(loop)
+        size = _ResponseSize(charges, max_bytes, is_complete=not fetches)
         try:
             while True:
-                for fetch in fetches:
+                async for fetch in in_steps(fetches):
                     try:
                         await self._read(fetch, delayed, size)
                     except RayQueueError as error:
@@ -191,8 +194,13 @@ class FetchApi:
                         fetch.response["error_code"], fetch.batches, size.is_complete = code, [], True
                 if size.is_complete or size.is_full or size.used_bytes >= min_bytes or loop.time() >= deadline_s:
                     return
-                await delayed.wait(deadline_s)
+                if request.memory_bytes + size.used_bytes <= ALLOWANCE_BYTES:
+                    await delayed.wait(deadline_s)
+                    continue
+                await delayed.wait(min(deadline_s, loop.time() + MEMORY_CHECK_INTERVAL_S))
+                size.is_complete = charges.account.requests_are_full or charges.account.responses_are_full
         finally:
+            charges.add_response(-size.used_bytes)
             delayed.close()
 
     async def _read(self, fetch: _PartitionFetch, delayed: DelayedFetch, size: _ResponseSize) -> None:
@@ -212,10 +220,19 @@ class FetchApi:
             raise OffsetOutOfRange(f"Offset {fetch.offset} is outside partition {partition}.")
         if fetch.offset >= high_watermark or size.is_full:
             return
+        if size.charges.account.responses_are_full:
+            size.is_full = size.used_bytes > 0  # Fetches that hold records must not wait for each other.
+            if not size.is_full:
+                await size.charges.wait_to_respond()
+                await self._read(fetch, delayed, size)
+            return
         runs, available_bytes = self._remainders.take(partition, fetch.offset), size.max_bytes - size.used_bytes
         limit = min(available_bytes, fetch.available_bytes)
-        async with self._converting:
+        size.charges.add_response(max(0, limit))
+        try:
             converted = await partition.read_log(partial(_convert, topic, runs, fetch.offset, high_watermark, limit))
+        finally:
+            size.charges.add_response(-max(0, limit))
         if size.used_bytes and len(converted.data) > available_bytes:
             size.is_full = True
             return
@@ -227,6 +244,7 @@ class FetchApi:
         fetch.offset = converted.next_offset
         fetch.available_bytes -= len(converted.data)
         size.used_bytes += len(converted.data)
+        size.charges.add_response(len(converted.data))
         # A read decodes a whole Arrow batch, which is wasteful for the last few bytes of a response.
         size.is_full = size.used_bytes >= size.max_bytes * 3 // 4
         size.is_complete |= fetch.offset < high_watermark or fetch.available_bytes <= 0

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from rayqueue.errors import RayQueueError, UnsupportedVersion
-from rayqueue.net.scheduler import map_in_steps
+from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
@@ -47,7 +47,7 @@ class LogApis:
             except RayQueueError as error:
                 return {name: entry[name], "error_code": error_code(error.code), "low_watermark": -1}
 
-        for topic in request.body["topics"]:
+        async for topic in in_steps(request.body["topics"]):
             topic["partitions"] = await map_in_steps(partial(run, topic_key(topic)), topic["partitions"])
         return {"topics": request.body["topics"]}
 
@@ -61,13 +61,13 @@ class LogApis:
 
         return self._for_each_partition(delete, request)
 
-    def _describe_log_dirs(self, request: KafkaRequest) -> Message:
+    async def _describe_log_dirs(self, request: KafkaRequest) -> Message:
         topics = request.body["topics"]
         wanted = (
             None if topics is None else {(topic["topic"], index) for topic in topics for index in topic["partitions"]}
         )
         logs: dict[str, list[Message]] = {}
-        for partition in self._partitions.manager.partitions.values():
+        async for partition in in_steps(self._partitions.manager.partitions.values()):
             name, log = partition.topic.name, partition.log
             if log is not None and (wanted is None or (name, partition.index) in wanted):
                 logs.setdefault(name, []).append({"partition_index": partition.index, "partition_size": log.size_bytes})

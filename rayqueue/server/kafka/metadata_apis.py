@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
 from rayqueue.errors import (
@@ -12,6 +13,7 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownTopicOrPartition,
 )
+from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol.groups import FindGroupCoordinatorRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
@@ -40,19 +42,18 @@ class MetadataApis:
 
     async def _metadata(self, request: KafkaRequest) -> Message:
         wanted = request.body["topics"]
+        keys: Sequence[str | bytes]
+        errors: dict[str, int] = {}
         if wanted is None or (not wanted and request.version == 0):
-            topics = [
-                describe_topic(self._loader.state, topic) for _, topic in sorted(self._loader.state.topics.items())
-            ]
+            keys = sorted(self._loader.state.topics)
         else:
             # Each topic is described once, so that a small request cannot cause a huge response.
             keys = list(dict.fromkeys(topic["name"] or topic.get("topic_id", NO_TOPIC_ID) for topic in wanted))
-            errors: dict[str, int] = {}
             if request.body.get("allow_auto_topic_creation", True):
                 errors = await self._create_missing([key for key in keys if isinstance(key, str)])
-            topics = [self._describe_requested(key, errors) for key in keys]
             if missing := [key for key in keys if isinstance(key, str) and key not in self._loader.state.topics]:
                 request.connection.count_missing_topics(missing)
+        topics = [await self._describe_requested(key, errors) async for key in in_steps(keys)]
         return {**_describe_nodes(self._loader.state), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:
@@ -63,11 +64,12 @@ class MetadataApis:
             return dict.fromkeys(names, ErrorCode.LEADER_NOT_AVAILABLE)
         return {result.name: result.error for result in results if result.error == InvalidTopic.code}
 
-    def _describe_requested(self, key: str | bytes, errors: dict[str, int]) -> Message:
+    async def _describe_requested(self, key: str | bytes, errors: dict[str, int]) -> Message:
         state = self._loader.state
         topic = state.topics.get(key) if isinstance(key, str) else state.topics_by_id.get(key)
         if topic is not None:
-            return describe_topic(state, topic)
+            partitions = [_describe_partition(state, partition) async for partition in in_steps(topic.partitions)]
+            return {**_identify_topic(topic), "partitions": partitions}
         if isinstance(key, str):
             return {"name": key, "error_code": errors.get(key, UnknownTopicOrPartition.code)}
         return {"topic_id": key, "error_code": UnknownTopicId.code}
@@ -90,7 +92,7 @@ class MetadataApis:
                 await self._cluster.find_group_coordinator(FindGroupCoordinatorRequest(keys[0]))
             except RayQueueError as error:  # This call only creates the offsets topic and waits for a failover.
                 log.debug("Failed to find the coordinator of group %r: %s", keys[0], error)
-        coordinators = [self._coordinator_of(key, key_type) for key in keys]
+        coordinators = [self._coordinator_of(key, key_type) async for key in in_steps(keys)]
         return {"coordinators": coordinators} if "coordinator_keys" in request.body else coordinators[0]
 
     def _coordinator_of(self, key: str, key_type: int) -> Message:
@@ -129,12 +131,11 @@ def replica_nodes(state: ClusterState, partition: PartitionRecord, broker_ids: l
 
 def describe_topic(state: ClusterState, topic: Topic) -> Message:
     """Returns the entry of a topic in a Metadata response."""
-    return {
-        "name": topic.name,
-        "topic_id": topic.topic_id,
-        "is_internal": topic.name in INTERNAL_TOPICS,
-        "partitions": [_describe_partition(state, partition) for partition in topic.partitions],
-    }
+    return {**_identify_topic(topic), "partitions": [_describe_partition(state, one) for one in topic.partitions]}
+
+
+def _identify_topic(topic: Topic) -> Message:
+    return {"name": topic.name, "topic_id": topic.topic_id, "is_internal": topic.name in INTERNAL_TOPICS}
 
 
 def _describe_partition(state: ClusterState, partition: PartitionRecord) -> Message:

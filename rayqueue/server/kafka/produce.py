@@ -18,8 +18,8 @@ from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
 from rayqueue.format.batches import int64_values, serialize_batch
 from rayqueue.format.schemas import timestamp_array
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.net.server import ServerConnection
 from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
+from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code

@@ -215,10 +215,12 @@ class KafkaSession:
             yield from self._respond(pending, response)
         elif pipelined:
             connection.request_started()
-            connection.start_handler(self._respond_later(pending, response, connection.request_finished), size)
+            connection.start_handler(
+                self._respond_later(pending, response, connection.request_finished), size, response
+            )
         else:
             connection.pause_reading()
-            connection.start_handler(self._respond_later(pending, response, connection.resume_reading), size)
+            connection.start_handler(self._respond_later(pending, response, connection.resume_reading), size, response)
 
     # Responding
 

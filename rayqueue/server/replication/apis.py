@@ -26,7 +26,7 @@ from rayqueue.errors import (
 from rayqueue.format.batches import Entries, decode, unpack_entries
 from rayqueue.net import framing
 from rayqueue.net.framing import Buffer
-from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, map_in_steps
+from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
@@ -221,11 +221,13 @@ class ReplicaApis:
         An error is only reported. Unlike a consumer's read, it never makes the replica suspect.
         """
         context = self._manager.context
+        timeout_s = context.config.log_io_timeout_ms / 1000
         results: list[rpc.OffsetResult] = []
         for start in range(0, len(request.queries), CONCURRENT_CALLS):
             lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + CONCURRENT_CALLS]]
-            running = context.loop.run_in_executor(context.read_pool, _find_timestamps, lookups)
-            if not (await asyncio.wait([running], timeout=context.config.log_io_timeout_ms / 1000))[0]:
+            read = partial(context.loop.run_in_executor, context.read_pool, _find_timestamps, lookups)
+            running = context.client_reads.submit(read, timeout_s)
+            if not (await asyncio.wait([running], timeout=timeout_s))[0]:
                 running.cancel()
                 raise RequestTimeout("Failed to read the timestamps of the records within log.io.timeout.ms.")
             results += running.result()
@@ -249,7 +251,7 @@ class ReplicaApis:
 
         return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
 
-    def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
+    async def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
         return rpc.DescribeLogsResponse(
             [
                 rpc.LogDescription(
@@ -262,7 +264,7 @@ class ReplicaApis:
                     partition.high_watermark,
                     partition.leader_epoch,
                 )
-                for partition in self._manager.partitions.values()
+                async for partition in in_steps(self._manager.partitions.values())
                 if (log := partition.log) is not None
             ]
         )

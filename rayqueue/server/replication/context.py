@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from rayqueue._internal.files import FileSystem
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol.metrics import ReplicationCounters
+from rayqueue.server.replication.client_reads import ClientReadQueue
 
 T = TypeVar("T")
 
@@ -22,7 +23,7 @@ Callbacks = dict[Callable[[], None], None]
 
 TICK_INTERVAL_S = 0.05
 WRITE_THREADS = 3
-READ_THREADS = 2
+READ_THREADS = 3
 VALIDATION_THREADS = 2
 CONVERSION_THREADS = 2
 CLEANER_NICENESS = 10
@@ -114,11 +115,13 @@ class ReplicaContext:
         # Reads have their own threads, so that a queue of fsyncs does not delay consumers and followers.
         self.write_pool = ThreadPoolExecutor(WRITE_THREADS, "log-writer")
         self.read_pool = ThreadPoolExecutor(READ_THREADS, "log-reader")
+        self.client_reads = ClientReadQueue(READ_THREADS - 1)  # Clients leave a thread for followers.
         # Validation has its own threads too, so that it never waits for a disk and never delays a read.
         self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
         # Converting the batches of Kafka producers is much slower, and must not delay the validation of native ones.
         self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
+        self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
         self._deferred_work_scheduled = False
         self._ticking: dict[Callable[[float], bool], None] = {}
@@ -174,6 +177,7 @@ class ReplicaContext:
             task.cancel()
         if self._tick_timer is not None:
             self._tick_timer.cancel()
+        self.client_reads.close()
         for pool in (self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 

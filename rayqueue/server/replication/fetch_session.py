@@ -5,18 +5,22 @@ credit, which counts decompressed bytes. A subscription at the tail of the log i
 batches, at the end of the loop iteration that wrote or committed them. A subscription that is further behind is served
 from disk through the read pool. Nothing is queued for a reader that does not read, because the next response simply
 reflects the state of the partition at that time.
+
+A consumer's session sends in steps of the scheduler, and its reads wait for the memory account. A follower's session
+waits for neither.
 """
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
+from collections import Counter
 from typing import Any, Generic, TypeVar
 
 from rayqueue.errors import FencedLeaderEpoch, OffsetOutOfRange, ProtocolError, RayQueueError
 from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.segment import LogSlice
-from rayqueue.net.framing import Buffer
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.scheduler import ITEMS_PER_STEP, Principal, in_steps
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.replica import (
     PING,
@@ -38,7 +42,11 @@ from rayqueue.server.replication.replica_manager import ReplicaManager
 
 MAX_SUBSCRIPTIONS = 100_000
 MAX_PARTS_PER_RESPONSE = 1024
-SUBSCRIPTIONS_PER_STEP = 1_000  # A larger fetch request is applied over several iterations of the loop.
+# Every append wakes all subscriptions of its partition, so one connection must not have many of them.
+MAX_SUBSCRIPTIONS_PER_PARTITION = 8
+# Consumers are served at the end of an iteration, while the new batches are in memory. They may therefore exceed the
+# scheduler's round by this time before they wait for their turns.
+SEND_OVERTIME_S = 0.02
 
 
 class Subscription(ABC):
@@ -128,6 +136,9 @@ class FetchSession(Generic[S]):
         self._final_parts: list[Any] = []
         self._behind: dict[Subscription, None] = {}  # They wait for credit or for their turn to read from disk.
         self._reading: Subscription | None = None
+        self._is_client = connection.principal is not Principal.MEMBER
+        self._waits_for_turn = False
+        self._charged_bytes = 0  # For the batches that are being read from disk, until they are sent.
         connection.on_close(self._close)
 
     def add_credit(self, credit: int) -> None:
@@ -161,10 +172,18 @@ class FetchSession(Generic[S]):
 
     def send(self) -> None:
         """Sends one response with the changes of the ready subscriptions, and starts the next read from disk."""
-        connection = self._connection
+        connection, scheduler = self._connection, self._connection.scheduler
         if not connection.writable:
+            if self._reading is None:
+                self._release_memory()  # The next read waits for the consumer, so it must not block other consumers.
             connection.on_drain(self._resume)
             return
+        if self._is_client and scheduler.remaining_s < -SEND_OVERTIME_S:
+            if not self._waits_for_turn:
+                self._waits_for_turn = True
+                scheduler.submit(connection.share, self._send_in_turn)
+            return
+        started_s = scheduler.clock()
         data_parts: list[Any] = []
         other_parts: list[Any] = []
         buffers: list[Buffer] = []
@@ -196,12 +215,24 @@ class FetchSession(Generic[S]):
             self._final_parts = []
         if data_parts or other_parts:
             connection.respond(self._correlation_id, self._response_type(data_parts + other_parts), buffers)
+        if self._is_client:
+            scheduler.remaining_s -= scheduler.clock() - started_s
+        if self._charged_bytes and self._reading is None:
+            self._release_memory()
         if self.ready:
             self.context.defer(self.context.sends, self.send)
         if self._behind and self._reading is None and self.credit > 0:
             self._reading = next(iter(self._behind))
             del self._behind[self._reading]
             self.context.spawn(self._read_from_disk(self._reading))
+
+    def _send_in_turn(self) -> None:
+        self._waits_for_turn = False
+        self.send()
+
+    def _release_memory(self) -> None:
+        size, self._charged_bytes = self._charged_bytes, 0
+        self._connection.charges.add_response(-size)
 
     def _resume(self) -> None:
         self.context.defer(self.context.sends, self.send)
@@ -217,7 +248,9 @@ class FetchSession(Generic[S]):
         if batches is not None and batches.next_offset <= limit and self.credit > 0:
             fits = batches.decompressed_size <= min(self.credit, self._max_bytes)
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
-            if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled:
+            is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
+            lacks_memory = is_large and self._connection.charges.account.responses_are_full
+            if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled and not lacks_memory:
                 return batches
         self._behind[subscription] = None
         return None
@@ -227,6 +260,10 @@ class FetchSession(Generic[S]):
         return False
 
     async def _read_from_disk(self, subscription: Subscription) -> None:
+        if self._is_client:
+            await self._connection.charges.wait_to_respond()
+            self._charged_bytes = self._max_bytes
+            self._connection.charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
         max_bytes = min(self.credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
         try:
@@ -236,6 +273,8 @@ class FetchSession(Generic[S]):
         except RayQueueError as error:
             subscription.close(error)
         self._reading = None
+        if self._connection.closed:
+            self._release_memory()
         if subscription.from_disk is not None:
             if throttle is not None:
                 throttle.take(len(subscription.from_disk.data))
@@ -247,6 +286,8 @@ class FetchSession(Generic[S]):
 
     def _close(self) -> None:
         self.remove(list(self.subscriptions))
+        if self._reading is None:
+            self._release_memory()
 
 
 class ConsumerSubscription(Subscription):
@@ -261,6 +302,7 @@ class ConsumerSubscription(Subscription):
         super().__init__(session, request.subscription, partition, request.offset)
         self.mapped = request.mapped
         self._end = request.end
+        self._counts = session.subscription_counts
 
     def limit(self) -> int:
         partition, log = self.partition, self.partition.log
@@ -327,13 +369,21 @@ class ConsumerSubscription(Subscription):
 
     def detach(self) -> None:
         self.partition.remove_consumer(self)
+        self._counts[self.partition] -= 1
+        if not self._counts[self.partition]:
+            del self._counts[self.partition]
 
 
 class ConsumerSession(FetchSession[ConsumerSubscription]):
-    """The fetch session of a consumer."""
+    """The fetch session of a consumer.
+
+    Attributes:
+        subscription_counts: The number of subscriptions of each partition.
+    """
 
     def __init__(self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int) -> None:
         super().__init__(manager, connection, correlation_id, FetchResponse)
+        self.subscription_counts: Counter[Partition] = Counter()
 
     def handle(
         self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
@@ -341,40 +391,47 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         """Applies a request of the consumer."""
         for reads in request.mapped_reads:
             self.manager.count_mapped_reads(reads)
-        if len(request.add) > SUBSCRIPTIONS_PER_STEP or len(request.remove) > SUBSCRIPTIONS_PER_STEP:
+        if len(request.add) > ITEMS_PER_STEP or len(request.remove) > ITEMS_PER_STEP:
             connection.pause_reading()  # Later requests must not overtake this one.
-            self.context.spawn(self._handle_in_steps(request))
+            connection.start_handler(self._handle_in_steps(request), connection.request_bytes)
             return
         if not (request.add or request.remove or request.credit or request.mapped_reads):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
         self.remove(request.remove)
         for wanted in request.add:
-            try:
-                self._subscribe(wanted)
-            except RayQueueError as error:
-                self.send_final_part(FetchPart(wanted.subscription, -1, -1, -1, error=error.code, message=str(error)))
+            self._add(wanted)
         self.add_credit(request.credit)
 
     async def _handle_in_steps(self, request: FetchRequest) -> None:
-        size = SUBSCRIPTIONS_PER_STEP
-        steps = [FetchRequest([], request.remove[at : at + size], 0) for at in range(0, len(request.remove), size)]
-        steps += [FetchRequest(request.add[at : at + size], [], 0) for at in range(0, len(request.add), size)]
-        steps[-1].credit = request.credit
-        for step in steps:
-            if self._connection.closed:
+        connection = self._connection
+        async for subscription_id in in_steps(request.remove):
+            self.remove([subscription_id])
+        async for wanted in in_steps(request.add):
+            if connection.closed:
                 return
-            try:
-                self.handle(self._connection, self._correlation_id, step, [])
-            except RayQueueError as error:
-                self._connection.frame_rejected(error)
-            await asyncio.sleep(0)
-        self._connection.resume_reading()
+            self._add(wanted)
+        try:
+            self.add_credit(request.credit)
+        except RayQueueError as error:
+            connection.frame_rejected(error)
+        connection.resume_reading()
+
+    def _add(self, request: FetchPartition) -> None:
+        try:
+            self._subscribe(request)
+        except RayQueueError as error:
+            self.send_final_part(FetchPart(request.subscription, -1, -1, -1, error=error.code, message=str(error)))
 
     def _subscribe(self, request: FetchPartition) -> None:
         self.check_new_id(request.subscription)
         partition = self.manager.get_partition(request.topic_id, request.partition)
         if request.leader_epoch > partition.record.leader_epoch:
             raise FencedLeaderEpoch(f"This replica of partition {partition} has not seen epoch {request.leader_epoch}.")
+        if self.subscription_counts[partition] >= MAX_SUBSCRIPTIONS_PER_PARTITION:
+            raise ProtocolError(
+                f"A connection can have at most {MAX_SUBSCRIPTIONS_PER_PARTITION} subscriptions of {partition}."
+            )
+        self.subscription_counts[partition] += 1
         subscription = self.subscriptions[request.subscription] = ConsumerSubscription(self, partition, request)
         partition.add_consumer(subscription)
         subscription.wake()

@@ -638,7 +638,7 @@ class Partition:
             consumer.wake()
         self._wake_followers()
 
-    async def read_log(self, read: Callable[[Log], T]) -> T:
+    async def read_log(self, read: Callable[[Log], T], *, for_follower: bool = False) -> T:
         """Runs a function that reads the leader's log on the read pool.
 
         Raises:
@@ -650,7 +650,7 @@ class Partition:
         if leader is None or log is None:
             raise self.not_leader_error()
         try:
-            result = await self._read_from_disk(read, log)
+            result = await self._read_from_disk(partial(read, log), for_follower=for_follower)
         except RayQueueError as error:
             if self.leader is not leader:
                 raise self.not_leader_error() from error
@@ -946,12 +946,18 @@ class Partition:
         assert self._log_lock.locked()
         return await self._watch(self._context.loop.run_in_executor(self._context.write_pool, operation, *args))
 
-    async def _read_from_disk(self, operation: Callable[..., T], *args: Any) -> T:
+    async def _read_from_disk(self, operation: Callable[[], T], *, for_follower: bool = False) -> T:
         """Runs an operation on the read pool. Raises `RequestTimeout` if it exceeds `log.io.timeout.ms`."""
-        context = self._context
-        reading = self._watch(context.loop.run_in_executor(context.read_pool, operation, *args))
-        await asyncio.wait([reading], timeout=context.config.log_io_timeout_ms / 1000)
+        context, timeout_s = self._context, self._context.config.log_io_timeout_ms / 1000
+
+        def start() -> asyncio.Future[T]:
+            return self._watch(context.loop.run_in_executor(context.read_pool, operation))
+
+        reading = start() if for_follower else context.client_reads.submit(start, timeout_s)
+        await asyncio.wait([reading], timeout=timeout_s)
         if not reading.done():
+            if not for_follower:
+                reading.cancel()
             raise RequestTimeout(f"Failed to read partition {self} within log.io.timeout.ms.")
         return reading.result()
 
@@ -1110,7 +1116,7 @@ class Partition:
         raise self.not_leader_error()
 
     async def _delete_as_leader(self, log: Log, leader: IsrTracker | None, offset: int) -> RayQueueError | None:
-        async with self._log_lock:
+        async with self._context.deletion_slots, self._log_lock:
             try:
                 if self.leader is leader:
                     await self._delete_before(log, offset)
@@ -1135,7 +1141,7 @@ class Partition:
         offset = max(offset, log.start_offset)  # The log may start inside the batch.
         if offset < log.end_offset:
             try:
-                await self._read_from_disk(log.verify, offset)
+                await self._read_from_disk(partial(log.verify, offset))
             except OffsetOutOfRange:
                 return
             except CorruptRecord as error:

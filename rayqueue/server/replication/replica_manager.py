@@ -260,7 +260,7 @@ class ReplicaManager:
                 return log.read(offset, max_bytes, end) or log.read(offset, 1, high_watermark)
             return log.read(offset, max_bytes, high_watermark)
 
-        return await partition.read_log(read)
+        return await partition.read_log(read, for_follower=for_follower)
 
     # Metadata
 
