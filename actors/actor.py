@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import dataclasses
 import errno
 import logging
 import os
@@ -31,7 +32,8 @@ from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.files import FileSystem
 from rayqueue.actors.process import exit_process
 from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.broker import BrokerConfig, LiveConfig
+from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -48,7 +50,7 @@ from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
-from rayqueue.server.coordination.metadata import ClusterState, Record
+from rayqueue.server.coordination.metadata import ClusterState, Record, SettingsRecord
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
 from rayqueue.server.data_files import read_json, read_port, write_file, write_json
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
@@ -70,6 +72,8 @@ RETRY_BACKOFF_MAX_S = 1.0
 PORT_RETRY_S = 0.1
 # An exiting predecessor frees its port within this time. After that, the port belongs to another program.
 PORT_WAIT_S = 10.0
+# The loop shows the supervisor that it runs at least this often, so every valid hang timeout can apply at any time.
+LOCK_HEARTBEAT_MAX_S = 0.5
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -107,6 +111,7 @@ class Actor(ABC, Generic[Options]):
         allocate: Allocates the memory for large requests.
 
     Attributes:
+        config: The settings that are in effect in this process. `options.config` is the same object.
         incarnation: A random id that is different for every start.
         ready: Set while the actor is running.
         listener: The server that `listen` starts. It is `server` unless the actor speaks another protocol.
@@ -124,9 +129,10 @@ class Actor(ABC, Generic[Options]):
         disk_threads: int = 1,
         allocate: Allocator = allocate_lazily,
     ) -> None:
-        config = options.config
+        config = self.config = LiveConfig(options.config)
         self.role = role
-        self.options = options
+        self.options: Options = dataclasses.replace(options, config=config)
+        self.pending_settings: list[str] = []
         self.incarnation = uuid.uuid4().hex
         self.on_failure = on_failure
         self.ready = threading.Event()
@@ -226,6 +232,7 @@ class Actor(ABC, Generic[Options]):
             started_ms=self._started_ms,
             disk_problem=self.disk_probe.problem,
             rejections=self.server.rejections.rejections(),
+            pending_settings=self.pending_settings,
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:
@@ -405,7 +412,7 @@ class Actor(ABC, Generic[Options]):
         await asyncio.sleep(0)  # Closed transports release their sockets in the next iteration.
 
     def _heartbeat(self, due_s: float) -> None:
-        now_s, interval_s = time.monotonic(), self.options.config.broker_heartbeat_interval_ms / 1000
+        now_s, interval_s = time.monotonic(), min(self.config.broker_heartbeat_interval_ms / 1000, LOCK_HEARTBEAT_MAX_S)
         self._loop_delay.observe(max(0.0, now_s - due_s))
         self.loop.call_later(interval_s, self._heartbeat, now_s + interval_s)
         for lock in self._locks:
@@ -527,15 +534,14 @@ class BrokerActor(Actor[BrokerOptions]):
         self, role: str, options: BrokerOptions, *, applies_in_background: bool = False, **keywords: Any
     ) -> None:
         super().__init__(role, options, options.broker_id, **keywords)
-        self.metadata = MetadataLoader(options.config.topic_defaults, self._metadata_loaded, self.halt)
-        self.coordinator = CoordinatorClient(
-            self.connector, self.incarnation, options.config, self.metadata, self.spawn
-        )
+        self.metadata = MetadataLoader(self._metadata_loaded, self.halt)
+        self.coordinator = CoordinatorClient(self.connector, self.incarnation, self.config, self.metadata, self.spawn)
         self.registered = False
         self._applies_in_background = applies_in_background
         self._registration_index = 0
         self._coordinator_addresses: list[Address] = []
-        self._supervisor = Supervisor(self.supervised_processes, options.config.process_hang_timeout_ms)
+        self._supervisor = Supervisor(self.supervised_processes, self.config)
+        self._settings = SettingsRecord()
 
     # Methods for subclasses to override
 
@@ -609,6 +615,10 @@ class BrokerActor(Actor[BrokerOptions]):
             self.on_failure(error)
             return
         self._update_coordinator_addresses(state)
+        if state.settings != self._settings:
+            self._settings = state.settings
+            self.config.update(state.config, [Scope.DYNAMIC])
+            self.pending_settings = self.config.differing(state.config, [Scope.RESTART])
         is_first, self.registered = not self.registered, True
         self.on_metadata(state, records, index, is_snapshot or is_first)
         if not self._applies_in_background:

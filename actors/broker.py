@@ -83,9 +83,9 @@ class Broker(BrokerActor):
         self._stop_console = stop_console
         self._needs_group_coordinator = False
         self._needs_console = False
-        self._may_have_console = options.config.console_enable  # An earlier process may have started one.
+        self._may_have_console = True  # An earlier process may have started one.
         # The console has its own supervisor, so that its calls to Ray never delay that of the other processes.
-        self._console_supervisor = Supervisor(self._supervise_console, options.config.process_hang_timeout_ms)
+        self._console_supervisor = Supervisor(self._supervise_console, self.config)
         self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
         self._health = HealthService(self)
@@ -119,8 +119,7 @@ class Broker(BrokerActor):
         log.info("Broker %d is listening on port %d", options.broker_id, self.port)
         self.set_running()
         self.start_supervisor()
-        if options.config.console_enable:
-            self._console_supervisor.start()
+        self._console_supervisor.start()
         await self._start_standbys()
 
     def stop(self) -> None:

@@ -27,8 +27,10 @@ from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue._internal.validation import validate
 from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
+from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
+    ConfigError,
     NotController,
     ProcessReplaced,
     RayQueueError,
@@ -52,7 +54,6 @@ from rayqueue.protocol.api import Api
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.coordination import node as effects
-from rayqueue.server.coordination.brokers import SessionTimeouts
 from rayqueue.server.coordination.controller import (
     COMMAND_BYTES_MAX,
     MAX_WAIT_MS,
@@ -64,7 +65,7 @@ from rayqueue.server.coordination.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.server.coordination.metadata import describe_cluster
+from rayqueue.server.coordination.metadata import ClusterState, describe_cluster
 from rayqueue.server.coordination.node import CoordinatorNode
 from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.server.coordination.topics import ControllerContext
@@ -98,14 +99,14 @@ FORMAT_TIMEOUT_S = 30.0
 FORMAT_RETRY_S = 0.01
 REOPEN_BACKOFF_S = 1.0
 REGISTER_BACKOFF_MAX_S = 0.5
-# A broker's own process serves no records, so it can be absent for longer than a replica actor without harm.
-BROKER_SESSION_FACTOR = 3
 
 COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.CREATE_TOPICS,
     rpc.DELETE_TOPICS,
     rpc.CREATE_PARTITIONS,
     rpc.ALTER_CONFIG,
+    rpc.DESCRIBE_CLUSTER_CONFIG,
+    rpc.ALTER_CLUSTER_CONFIG,
     rpc.ELECT_LEADERS,
     rpc.REASSIGN_PARTITIONS,
     rpc.CREATE_GROUPS_TOPIC,
@@ -169,7 +170,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._files = files or OsFiles()
         self._directory = CoordinatorDirectory(self._files, options.directory, options.coordinator_id)
         self._transport = RaftTransport(self.connector, self.addresses, self._post, self.spawn)
-        self._publisher = MetadataPublisher(self.loop, options.config, self._post)
+        self._publisher = MetadataPublisher(self.loop, self.config, self._post)
+        self._settings = options.settings
         self._creates_cluster = False
         self._committed_addresses = self._directory.addresses
         self._membership: raft.Membership | None = None
@@ -310,7 +312,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         options = self.options
         self._directory.load(options.cluster_id)
         save_token(Path(options.data_dir, MEMBER_TOKEN_FILE), options.member_token)
-        if options.token is not None and options.config.token is None:
+        if options.token is not None and options.settings.token is rpc.TokenSource.GENERATED:
             save_token(Path(options.data_dir, CLIENT_TOKEN_FILE), options.token)
 
     async def _open_log(self) -> RaftStorage:
@@ -322,10 +324,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 break
             self._set_quorum_role("empty")
             await self._disk_work.wait()
-        config = self.options.config
-        session_ms = config.broker_session_timeout_ms
-        timeouts = SessionTimeouts(broker_ms=BROKER_SESSION_FACTOR * session_ms, actor_ms=session_ms)
-        context = ControllerContext(config, ArrowSchemas(), lambda: uuid.uuid4().bytes, timeouts)
+        context = ControllerContext(self.options.settings, ArrowSchemas(), lambda: uuid.uuid4().bytes)
         raft_node = RaftNode(self._directory.voter, storage.state, RAFT_CONFIG, Random(), boot_ms())
         self.node = CoordinatorNode(
             raft_node, context, self.addresses[raft_node.me.coordinator_id], self._publisher.idle_ms
@@ -494,6 +493,9 @@ class Coordinator(Actor[CoordinatorOptions]):
     def _on_commit(self, node: CoordinatorNode) -> None:
         state = node.image.state
         self._set_cluster_id(state.cluster_id)
+        # The replay after a restart repeats settings that are older than those of the start.
+        if state.settings.version >= self.options.settings.version and state.settings != self._settings:
+            self._on_settings_changed(state)
         previous = self._committed_addresses
         addresses = {number: (record.host, record.port) for number, record in state.coordinators.items()}
         # The replay after a restart repeats old addresses. They must not replace the stored or the introduced ones.
@@ -502,6 +504,23 @@ class Coordinator(Actor[CoordinatorOptions]):
             self._update_addresses(dict(addresses.items() - previous.addresses.items()))
         self._disk_work.set()
         self._metadata_changed.set()
+
+    def _on_settings_changed(self, state: ClusterState) -> None:
+        self._settings = state.settings
+        if state.settings.token is not rpc.TokenSource.NONE and self.options.token is None:
+            # The start has read its settings from an outdated minority of the coordinators.
+            self.halt(
+                ConfigError("The cluster requires a token but was started without it. Shut it down and start it.")
+            )
+            return
+        # The placer passes these settings to each broker that it starts. Fixed ports depend on the number of replica
+        # actors, so the brokers of a cluster with fixed ports must all change together, at its next start.
+        scopes = [Scope.DYNAMIC] if self.config.port else [Scope.DYNAMIC, Scope.RESTART]
+        self.config.update(state.config, scopes)
+        self._publisher.restart_timer()
+        pending = self.config.differing(state.config, [Scope.RESTART, Scope.NODE])
+        is_token_removed = self.options.token is not None and state.settings.token is rpc.TokenSource.NONE
+        self.pending_settings = [*pending, "token"] if is_token_removed else pending
 
     def _set_cluster_id(self, cluster_id: str) -> None:
         if cluster_id:

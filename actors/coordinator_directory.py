@@ -22,7 +22,9 @@ import msgspec
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
-from rayqueue.server.coordination.recovery import QuorumRecovery, recover
+from rayqueue.server.coordination.metadata import SettingsRecord
+from rayqueue.server.coordination.recovery import QuorumRecovery, recover, replay_log
+from rayqueue.server.coordination.settings import StartSettings, plan_start
 from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.options import Address, MetadataReplica
 from rayqueue.server.raft.log import RaftLog
@@ -155,6 +157,23 @@ def inspect_replica(data_dir: str, coordinator_id: int) -> MetadataReplica:
     return MetadataReplica(voter, (raft_log.last_epoch, raft_log.end), raft_log.membership)
 
 
+def settings_for_start(data_dir: str, coordinator_id: int, request: StartSettings) -> SettingsRecord:
+    """Applies `plan_start` to the metadata in a coordinator's directory, without changing the directory.
+
+    Raises:
+        ConfigError: The cluster cannot start with these arguments.
+        StorageError: The log is missing or corrupt, so the settings are unknown.
+        UnsupportedVersion: A newer release wrote the log.
+    """
+    path = Path(data_dir, f"coordinator-{coordinator_id}")
+    identity = read_json(path / "identity.json", CoordinatorIdentity)
+    try:
+        stored = read_state(OsFiles(), path / "metadata", must_exist=bool(identity and identity.cluster_id))
+    except OSError as error:
+        raise StorageError(f"Failed to read the cluster's settings in {path}: {error}") from error
+    return plan_start(replay_log(RaftLog(stored)).state, request)
+
+
 def current_replicas(replicas: Iterable[MetadataReplica]) -> list[MetadataReplica]:
     """Returns the replicas to start, with the most advanced one first and at most one for each coordinator id.
 
@@ -167,7 +186,7 @@ def current_replicas(replicas: Iterable[MetadataReplica]) -> list[MetadataReplic
     current: dict[int, MetadataReplica] = {}
     for members in (membership.learners, membership.voters):
         current |= {replica.voter.coordinator_id: replica for replica in ranked if replica.voter in members}
-    # If no log is readable, the coordinators must start so that they can report why.
+    # If no log is readable, the caller gets the reason when it reads the settings.
     current = current or {replica.voter.coordinator_id: replica for replica in reversed(ranked)}
     return [replica for replica in ranked if replica in current.values()]
 

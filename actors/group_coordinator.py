@@ -26,8 +26,14 @@ from rayqueue.protocol import kafka_groups
 from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, RemoveTopicRecord, TopicRecord
-from rayqueue.server.coordination.topics import GROUPS_RECORD_BYTES_MAX
+from rayqueue.server.coordination.metadata import (
+    ClusterState,
+    PartitionRecord,
+    Record,
+    RemoveTopicRecord,
+    SettingsRecord,
+    TopicRecord,
+)
 from rayqueue.server.group_log import ShardLeader, ShardLog
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata, Topics
@@ -50,9 +56,8 @@ MAX_MEMBERS_PER_CONNECTION = 1_000
 MAX_UNREAD_PUSHES = 64
 
 
-def coordinator_config(config: BrokerConfig) -> GroupCoordinatorConfig:
-    """Returns the configuration of the shards for the cluster's settings."""
-    max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
+def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoordinatorConfig:
+    """Returns the configuration of the shards, for the cluster's settings and the record limit of the offsets topic."""
     return GroupCoordinatorConfig(
         disconnect_grace_ms=config.group_disconnect_grace_ms,
         initial_rebalance_delay_ms=config.group_initial_rebalance_delay_ms,
@@ -129,9 +134,12 @@ class GroupCoordinator(BrokerActor):
         offsets_topic = state.topics.get(GROUPS_TOPIC)
         if offsets_topic is None:
             return
-        if not self._shards:  # The number of partitions of the offsets topic never changes.
-            config = coordinator_config(self.options.config)
-            self._shards = [Shard(self, config, self._push) for _ in offsets_topic.partitions]
+        if not self._shards or is_snapshot or any(isinstance(record, SettingsRecord) for record in records):
+            config = coordinator_config(self.config, state.topic_config(offsets_topic).max_message_bytes)
+            # The number of partitions of the offsets topic never changes.
+            self._shards = self._shards or [Shard(self, config, self._push) for _ in offsets_topic.partitions]
+            for shard in self._shards:
+                shard.step(groups.ConfigChanged(config))
         for shard, partition in zip(self._shards, offsets_topic.partitions, strict=True):
             if topics_changed:
                 shard.step(groups.TopicsChanged(topics))

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rayqueue.actors.process import ProcessId
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import StorageError
 from rayqueue.server.data_files import make_private_directory, open_private
 
@@ -148,17 +149,16 @@ class Supervisor:
 
     Args:
         processes: Returns the processes to supervise. It is called on the supervisor's thread.
-        hang_timeout_ms: The time without a heartbeat after which a process is killed.
+        config: Provides `process.hang.timeout.ms`, the time without a heartbeat after which a process is killed.
 
     Attributes:
         error: The reason why a process could not be started or killed in the last check.
     """
 
-    def __init__(self, processes: Callable[[], Iterable[Supervised]], hang_timeout_ms: int) -> None:
+    def __init__(self, processes: Callable[[], Iterable[Supervised]], config: BrokerConfig) -> None:
         self.error: Exception | None = None
         self._processes = processes
-        # The timeout is counted in checks, so that a pause of the whole machine does not count.
-        self._max_missed = math.ceil(hang_timeout_ms / 1000 / CHECK_INTERVAL_S)
+        self._config = config
         self._missed: dict[Path, tuple[LockHolder | None, int]] = {}
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="supervisor", daemon=True)
@@ -195,11 +195,13 @@ class Supervisor:
         previous, missed = self._missed.get(supervised.lock, (None, 0))
         missed = missed + 1 if holder == previous else 0
         self._missed[supervised.lock] = holder, missed
+        # The timeout is counted in checks, so that a pause of the whole machine does not count.
+        max_missed = math.ceil(self._config.process_hang_timeout_ms / 1000 / CHECK_INTERVAL_S)
         if holder is None:
             if supervised.start is not None and not self._stopping.is_set():
                 supervised.start()
         # The actors of an in-process cluster share the supervisor's process.
-        elif missed >= self._max_missed and holder.process.pid != os.getpid():
+        elif missed >= max_missed and holder.process.pid != os.getpid():
             log.error(
                 "Killing process %d, which locks %s and has hung for %d s",
                 holder.process.pid,

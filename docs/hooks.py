@@ -13,13 +13,18 @@ import click
 
 from rayqueue.cli.main import cli
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
-from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Setting
+from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Setting
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
 from rayqueue.protocol.kafka.apis import SUPPORTED
 
 DURATION_UNITS = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("seconds", 1_000)]
 SIZE_UNITS = [("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)]
+RESTARTS = {
+    Scope.DYNAMIC: "",
+    Scope.RESTART: " A change takes effect with a rolling restart.",
+    Scope.NODE: " A change takes effect at the next start of the cluster.",
+}
 
 
 def cli_reference() -> str:
@@ -41,7 +46,7 @@ def settings_reference(config: type[Config], exclude: Iterable[str] = ()) -> str
     entries = []
     for name, setting in sorted(config.settings().items()):
         if name not in exclude:
-            facts = f"Default: {_default(setting)}.{_valid_values(setting)}"
+            facts = f"Default: {_default(setting)}.{_valid_values(setting)}{RESTARTS[setting.scope]}"
             if setting.aliases:
                 facts += f" Aliases: {', '.join(f'`{alias}`' for alias in setting.aliases)}."
             entries.append(f"`{name}`\n:   {setting.doc}<br><small>{facts}</small>\n")

@@ -14,7 +14,6 @@ from rayqueue.client.admin.core import AdminCore, admin_settings
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
-    ConfigEntry,
     GroupDescription,
     GroupSummary,
     NewTopic,
@@ -23,6 +22,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import PartitionLike, PartitionMap
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
@@ -34,6 +34,7 @@ from rayqueue.types import TopicPartition
 
 __all__ = [
     "AdminClient",
+    "AffectedTopic",
     "BrokerDescription",
     "ClusterDescription",
     "ConfigEntry",
@@ -223,6 +224,44 @@ class AdminClient:
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
         self._run(AdminCore.alter_topic_config, name, config)
+
+    def describe_cluster_config(self) -> dict[str, ConfigEntry]:
+        """Returns every broker setting and topic default by its dotted name, with its stored value, source and scope.
+
+        A stored value whose scope is not `"dynamic"` may still wait for a restart. `rayqueue.status` lists those.
+        """
+        return self._run(AdminCore.describe_cluster_config)
+
+    def alter_cluster_config(self, config: Mapping[str, Any]) -> None:
+        """Changes broker settings and topic defaults atomically (KIP-226). The cluster keeps them across restarts.
+
+        A setting with the scope `"dynamic"` is in effect on all online replicas when the method returns. A topic
+        default applies to every topic that does not override it, so a shorter retention deletes records. Call
+        `preview_config_change` first to see which ones.
+
+        Args:
+            config: The settings to change. A value of `None` restores the default. Other settings are unchanged.
+
+        Raises:
+            ConfigError: A setting is unknown or invalid, or it contradicts another setting or an existing topic.
+            RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
+        """
+        self._run(AdminCore.alter_cluster_config, config)
+
+    def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
+        """Validates a change of settings without applying it, and returns the topics that would lose records.
+
+        A topic is affected if it has records, and the change shortens its retention or enables its compaction.
+
+        Args:
+            config: The settings to change, as for `alter_cluster_config` or `alter_topic_config`.
+            topic: The topic whose settings would change, or `None` for the cluster's settings.
+
+        Raises:
+            UnknownTopicOrPartition: The topic does not exist.
+            ConfigError: The change would be rejected.
+        """
+        return self._run(AdminCore.preview_config_change, config, topic)
 
     def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offset in each partition (KIP-107).

@@ -25,7 +25,6 @@ import pyarrow as pa
 from rayqueue.client.admin.core import AdminCore, admin_settings
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
-    ConfigEntry,
     GroupDescription,
     GroupSummary,
     NewTopic,
@@ -33,6 +32,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -189,6 +189,18 @@ class AdminClient:
     async def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a topic. See `rayqueue.AdminClient.alter_topic_config`."""
         await self._run(AdminCore.alter_topic_config, name, config)
+
+    async def describe_cluster_config(self) -> dict[str, ConfigEntry]:
+        """Returns the cluster's settings. See `rayqueue.AdminClient.describe_cluster_config`."""
+        return await self._run(AdminCore.describe_cluster_config)
+
+    async def alter_cluster_config(self, config: Mapping[str, Any]) -> None:
+        """Changes the cluster's settings. See `rayqueue.AdminClient.alter_cluster_config`."""
+        await self._run(AdminCore.alter_cluster_config, config)
+
+    async def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
+        """Returns the topics that would lose records. See `rayqueue.AdminClient.preview_config_change`."""
+        return await self._run(AdminCore.preview_config_change, config, topic)
 
     async def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offsets. See `rayqueue.AdminClient.delete_records`."""

@@ -18,7 +18,7 @@ from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.admin import AdminClient, with_groups
 from rayqueue.client.network import discovery
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import byte_size
 from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
@@ -28,7 +28,7 @@ from rayqueue.server.coordination.drains import RemoveBroker
 from rayqueue.server.coordination.placement import Location, plan_rebalance
 from rayqueue.server.coordination.planner import check_selector
 from rayqueue.server.coordination.recovery import QuorumRecovery
-from rayqueue.server.coordination.topics import check_cluster_config
+from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.options import ClusterOverview
 
 __all__ = [
@@ -302,6 +302,9 @@ def start(
     The function uses the Ray cluster that this process is connected to, or the one at `RAY_ADDRESS`, or one that runs
     on this machine. If there is none and `RAY_ADDRESS` is not set, it starts a local Ray instance.
 
+    The cluster stores its settings, its node selector and whether it needs a token. An argument that you omit keeps its
+    stored value, so a call with only the name and the data directory restarts the cluster exactly as it was.
+
     By default, a new cluster gets one broker on every stable node, which is a node that is neither a spot instance nor
     a GPU node. Other nodes are used only if there is no stable one. Nodes that join later get no broker, so the
     autoscaler can remove them. A node that has a broker's directory always gets that broker back.
@@ -312,7 +315,9 @@ def start(
             necessary.
         data_dir: The data directory on each node. The default is `RAYQUEUE_DATA_DIR`, or `~/.rayqueue/<name>`. If it
             already contains a cluster, that cluster restarts with its data.
-        config: Broker settings and defaults for topic settings, as a dict or a pydantic model.
+        config: Broker settings and defaults for topic settings, as a dict or a pydantic model. On an existing
+            cluster, it changes the settings that it names, and a value of `None` restores the default. It cannot
+            shorten retention or remove a protection there. Use `AdminClient.alter_cluster_config` for that.
         node_selector: The Ray labels of the nodes for brokers, such as `{"rayqueue": "broker"}`. A value can also be
             `"!value"`, `"in(a,b)"` or `"!in(a,b)"`. Unless `brokers` is given, every matching node gets a broker,
             including nodes that join later.
@@ -322,7 +327,9 @@ def start(
 
     Raises:
         ConfigError: A setting is invalid, no node matches the selector, a node lacks this version of rayqueue, the
-            data directory is inside a job's `working_dir`, or the cluster is running with different settings.
+            data directory is inside a job's `working_dir`, or the cluster is running with another directory, selector
+            or token. Or `config` would shorten retention, would remove a protection, or lacks the token that you
+            supplied before.
         StorageError: The data directory is in use, is not writable, or has lost its metadata.
         ClusterMismatch: The data directories belong to different clusters.
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
@@ -333,16 +340,14 @@ def start(
         raise ConfigError(f"brokers must be a positive integer, or None for the default, not {brokers!r}.")
     if type(preferred_port) is not int or not (preferred_port == 0 or 1024 <= preferred_port <= 65_535):
         raise ConfigError(f"preferred_port must be 0 or a port from 1024 to 65535, not {preferred_port!r}.")
-    parsed = None if config is None else BrokerConfig.parse(config)
-    if parsed is not None:
-        check_cluster_config(parsed)
     if node_selector is not None:
         check_selector(node_selector)
     selector, level = None if node_selector is None else dict(node_selector), os.environ.get("RAYQUEUE_LOG", "INFO")
+    settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
     started_ray = ray_session.attach_or_start(stay)
     try:
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
-        request = lifecycle.StartRequest(name, brokers, directory, parsed, selector, level, preferred_port)
+        request = lifecycle.StartRequest(name, brokers, directory, settings, token, level, preferred_port)
         overview = lifecycle.start_cluster(request)
     except BaseException:
         if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
@@ -439,7 +444,7 @@ def recover_quorum(
 
     Returns:
         The running cluster. It is `None` if the recovery was declined, or if the cluster had been shut down. In the
-        second case, call `start` with the same settings as before.
+        second case, call `start`.
 
     Raises:
         ConfigError: The quorum needs no recovery, or the data directory contains no cluster.

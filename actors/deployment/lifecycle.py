@@ -7,15 +7,15 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from rayqueue.actors.deployment import nodes, ray_actors, ray_session
 from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster, uses_ray_client
-from rayqueue.actors.deployment.nodes import LOOPBACK_HOSTS, NodeReport
+from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
-from rayqueue.config.broker import BrokerConfig, default_data_dir
+from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -26,10 +26,13 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
+from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.metadata import ClusterState, SettingsRecord
 from rayqueue.server.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
 from rayqueue.server.coordination.recovery import QuorumRecovery
+from rayqueue.server.coordination.settings import StartSettings, is_loopback, plan_start
 from rayqueue.server.data_files import new_token
 from rayqueue.server.options import (
     ClusterOverview,
@@ -90,7 +93,7 @@ def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
     """Probes all nodes. Returns their reports, and the ids of the nodes on which the cluster may start a broker."""
     running = _running_options(name)
     reports, _ = nodes.probe_all(running.requested_data_dir if running else default_data_dir(name, os.environ))
-    eligible = eligible_nodes(reports, running.node_selector if running else {})
+    eligible = eligible_nodes(reports, running.settings.node_selector if running else {})
     # A node with running actors may have rayqueue from the cluster's runtime environment, which this job lacks.
     in_use = {node_id for node_id, _ in ray_actors.actor_pids(name)}
     return reports, {report.node_id for report in reports if report.has_data or report in eligible} - in_use
@@ -129,13 +132,13 @@ def _call_active(
 
 @dataclass(frozen=True)
 class StartRequest:
-    """The arguments of `rayqueue.start`. `None` accepts whatever a running cluster uses."""
+    """The arguments of `rayqueue.start`. `None` accepts whatever an existing cluster uses."""
 
     name: str
     brokers: int | None
     data_dir: str | None
-    config: BrokerConfig | None
-    node_selector: dict[str, str] | None
+    settings: StartSettings
+    token: str | None = field(repr=False)
     log_level: str
     preferred_port: int = 0
 
@@ -192,7 +195,8 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         if is_new and (len(ray_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
             ray_actors.call(first, "format", timeout_s=START_TIMEOUT_S)
         if created is None:
-            _check_same_settings(overview(name, START_TIMEOUT_S).options, request)
+            _check_same_deployment(overview(name, START_TIMEOUT_S).options, request)
+            _apply_to_running_cluster(name, request.settings)
         has_controller = True
         log.info("Waiting for the brokers...")
         _call_active(name, "ensure_brokers", request.brokers)
@@ -216,16 +220,27 @@ def _is_active(name: str) -> bool:
         return False
 
 
-def _check_same_settings(running: CoordinatorOptions, request: StartRequest) -> None:
-    """Raises `ConfigError` if the running cluster would ignore one of the caller's arguments."""
+def _check_same_deployment(running: CoordinatorOptions, request: StartRequest) -> None:
+    """Raises `ConfigError` if one of the caller's arguments cannot change while the cluster is running."""
     name, advice = running.name, "Shut it down first, or choose another cluster name."
     if request.data_dir not in (None, running.requested_data_dir):
         current = running.requested_data_dir
         raise ConfigError(f"Cluster {name!r} is already running in {current}, not {request.data_dir}. {advice}")
-    if request.node_selector not in (None, running.node_selector):
-        raise ConfigError(f"Cluster {name!r} is running with the node selector {running.node_selector}. {advice}")
-    if request.config is not None and (names := request.config.differing(running.config)):
-        raise ConfigError(f"Cluster {name!r} is running with different settings ({', '.join(names)}). {advice}")
+    selector = running.settings.node_selector
+    if request.settings.node_selector not in (None, selector):
+        raise ConfigError(f"Cluster {name!r} is running with the node selector {selector}. {advice}")
+    if request.token not in (None, running.token):
+        raise ConfigError(f"Cluster {name!r} is running with another token or without one. {advice}")
+
+
+def _apply_to_running_cluster(name: str, settings: StartSettings) -> None:
+    if not settings.changes and settings.has_token is not False:
+        return
+    _call_active(name, "apply_settings", settings)
+    reports = ray_actors.reports(ray_actors.find_all(name, "coordinator") | ray_actors.find_all(name, "broker"))
+    pending = {setting for report in reports.values() for setting in report.pending_settings}
+    if waiting := sorted(pending.intersection(settings.changes or ())):
+        log.warning("The change of %s is stored and waits for a restart. See 'rayqueue status'.", ", ".join(waiting))
 
 
 def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[CoordinatorOptions], list[NodeReport]]:
@@ -233,17 +248,21 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
 
     An existing cluster gets one coordinator for each replica of its metadata. A new one gets a single coordinator.
     """
-    config, selector = request.config or BrokerConfig.parse(), request.node_selector or {}
     reports, python_path = nodes.probe_all(data_dir)
     cluster_id = nodes.find_cluster_id(reports)
     # A node that gets no process does not need rayqueue or the data directory.
     _check_usable(report for report in reports if report.has_data)
     placement = {one.voter.coordinator_id: node for one, node in nodes.find_metadata(reports, python_path)}
+    on_network = not ray_session.is_private()
+    settings = _plan_settings(replace(request.settings, on_network=on_network), placement, python_path)
+    config = settings.config()
     if not placement:
-        placement = {0: _first_node(reports, selector)}
-    loopback = ray_session.is_private() if config.listen_host is None else config.listen_host in LOOPBACK_HOSTS
+        placement = {0: _first_node(reports, settings.node_selector)}
+    loopback = is_loopback(config, on_network)
     # The tokens are chosen here, so that all coordinators agree even if one of them has lost its files.
-    token = config.token or (None if loopback else _stored_or_new_token(report.token for report in reports))
+    token = request.token
+    if settings.token is TokenSource.GENERATED:
+        token = _stored_or_new_token(report.token for report in reports)
     member_token = _stored_or_new_token(report.member_token for report in reports)
     if token == member_token:
         raise ConfigError("The setting token must differ from the cluster's member token, which is not for clients.")
@@ -259,14 +278,23 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
             preferred_port=request.preferred_port,
             coordinator_id=coordinator_id,
             requested_data_dir=data_dir,
-            brokers=request.brokers,
-            node_selector=selector,
+            settings=settings,
             loopback=loopback,
             **nodes.node_options(node, config, loopback),
         )
         for coordinator_id, node in sorted(placement.items())
     ]
     return plans, reports
+
+
+def _plan_settings(request: StartSettings, placement: dict[int, NodeReport], python_path: str) -> SettingsRecord:
+    """Returns the settings for this start. The first coordinator in `placement` has the newest stored ones."""
+    from rayqueue.actors.coordinator_directory import settings_for_start  # See `nodes.find_metadata`.
+
+    for coordinator_id, node in placement.items():
+        task = nodes.run_on_node(node.node_id, python_path, settings_for_start, node.data_dir, coordinator_id, request)
+        return ray_actors.result(task, "settings_for_start", START_TIMEOUT_S)
+    return plan_start(ClusterState(), request)
 
 
 def _first_node(reports: list[NodeReport], selector: dict[str, str]) -> NodeReport:
@@ -581,10 +609,9 @@ def recover_quorum(
     recover(False)
     if running is None:
         return plan, None
-    selector = running.node_selector or None
-    # A lower number of brokers than before keeps the start from replacing the lost ones on the surviving node.
-    brokers = None if running.brokers is None else 1
-    return plan, start_cluster(StartRequest(name, brokers, data_dir, running.config, selector, running.log_level))
+    token = running.token if running.settings.token is TokenSource.SUPPLIED else None
+    settings = StartSettings(has_token=True if token else None)
+    return plan, start_cluster(StartRequest(name, None, data_dir, settings, token, running.log_level))
 
 
 def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:

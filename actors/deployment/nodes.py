@@ -33,7 +33,6 @@ RUNTIME_ENV_TIMEOUT_S = 600.0
 HEAD_RESOURCE = "node:__internal_head__"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 
-LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 
 

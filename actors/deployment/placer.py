@@ -145,7 +145,7 @@ class RayPlacer:
             return result
 
     def _eligible(self, nodes: list[NodeReport]) -> list[NodeReport]:
-        return eligible_nodes(nodes, self._options.node_selector)
+        return eligible_nodes(nodes, self._options.settings.node_selector)
 
     # The rounds
 
@@ -178,9 +178,9 @@ class RayPlacer:
         return _CoordinatorView(coordinator.cluster_id, dict(coordinator.addresses), quorum, cluster)
 
     def _new_planner(self) -> Planner:
-        options = self._options
-        on_every_node = bool(options.node_selector) and options.brokers is None
-        return Planner(options.node_selector, on_every_node, options.config.broker_replacement_timeout_ms)
+        settings = self._options.settings
+        timeout_ms = self._options.config.broker_replacement_timeout_ms
+        return Planner(settings.node_selector, settings.on_every_node, timeout_ms)
 
     def _update_planner(self, view: _CoordinatorView, cluster: ClusterView, wait_s: float) -> list[NodeReport]:
         if view.quorum.epoch != self._epoch:
@@ -194,6 +194,7 @@ class RayPlacer:
             self.report, self._stopped_brokers = PlacementReport(), set()
         nodes = self._refresh_nodes(view.cluster_id, wait_s)
         self._unseen_nodes &= self._probes.keys() if time.monotonic() < self._unseen_until_s else set()
+        self._planner.replacement_timeout_ms = self._options.config.broker_replacement_timeout_ms
         self._planner.update(cluster, nodes, boot_ms())
         return nodes
 

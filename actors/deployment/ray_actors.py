@@ -25,6 +25,7 @@ from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.options import (
     ActorOptions,
     Address,
@@ -46,6 +47,7 @@ CALL_TIMEOUT_S = 10.0
 REPORT_TIMEOUT_S = 3.0
 JOIN_TIMEOUT_S = 1.0
 STOP_TIMEOUT_S = 15.0
+APPLY_SETTINGS_TIMEOUT_S = 60.0
 # `report` must be answered while a slow call such as `stop` is in progress.
 MAX_CONCURRENCY = 8
 
@@ -100,6 +102,9 @@ class Coordinator(_RayActor):
             return self._server.overview()
         except (BrokerNotAvailable, RequestTimeout) as error:
             return str(error)
+
+    def apply_settings(self, request: StartSettings) -> None:
+        self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
 
     def ensure_brokers(self, minimum: int | None) -> None:
         self._server.placer.ensure_brokers(minimum)

@@ -186,7 +186,7 @@ def recover(data_dir: str | None, yes: bool, cluster: str) -> None:
 
         running = api.recover_quorum(cluster, data_dir, confirm=ask)
     if running is None:
-        output.write("Recovered the quorum. Run 'rayqueue start' with the same options as before, but omit --brokers.")
+        output.write("Recovered the quorum. Run 'rayqueue start' with the same data directory, and without --brokers.")
     else:
         output.write(f"Recovered the quorum. Cluster {cluster} is running. Run 'rayqueue status' to check it.")
 

@@ -23,8 +23,7 @@ from rayqueue.cli.options import (
     parse_setting,
     unique,
 )
-from rayqueue.config.broker import BrokerConfig, default_data_dir
-from rayqueue.config.settings import to_text
+from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, RequestTimeout
 
 if TYPE_CHECKING:
@@ -104,8 +103,9 @@ def start(
     """Start a cluster and print its address.
 
     The command uses the Ray cluster at $RAY_ADDRESS or the one on this machine. If there is none, it starts Ray
-    locally. If the data directory contains a cluster, its topics and records are restored. If the cluster is already
-    running, only its missing processes are started.
+    locally. If the data directory contains a cluster, it restarts with its topics, records and settings. If the cluster
+    is already running, only its missing processes are started. On an existing cluster, -c changes the settings that it
+    names. Use 'rayqueue config' to shorten retention or to remove a protection.
 
     The first broker of a new cluster listens on port 9092 if that port is free. Kafka clients can use the same address
     as rayqueue's own clients. The web console listens on port 8092 if that port is free.
@@ -247,8 +247,8 @@ def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: boo
 def shutdown(cluster: str, as_json: bool) -> None:
     """Stop the cluster and keep its data.
 
-    The output includes the command that starts the cluster again with the same data and settings. If 'rayqueue start'
-    started Ray, Ray is stopped too.
+    The output includes the command that starts the cluster again. If 'rayqueue start' started Ray,
+    Ray is stopped too.
 
     Examples:
 
@@ -267,6 +267,7 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
     """Stop a cluster, and return the result both as JSON fields and as a message."""
     from rayqueue import cluster as api
     from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
+    from rayqueue.protocol.controller import TokenSource
 
     ray_actors.check_cluster_name(name)
     overview = None
@@ -276,7 +277,7 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
         except ClusterNotRunning:
             pass  # `shutdown` below still stops any remaining processes.
         except (BrokerNotAvailable, RequestTimeout) as error:
-            output.info(f"Warning: failed to read the cluster's settings: {error}")
+            output.info(f"Warning: failed to look up the cluster's data directory: {error}")
     stopped = api.shutdown(name)
 
     options = None if overview is None else overview.options
@@ -284,32 +285,21 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
     if not stopped:
         message = f"Cluster {name} is not running."
     elif options is None:
-        message = f"Stopped cluster {name}. To restore its data, run 'rayqueue start' with the same options as before."
+        message = f"Stopped cluster {name}. To restore its data, run 'rayqueue start' with its data directory."
     else:
         message = f"Stopped cluster {name}. Its data is in {options.data_dir}. To start it again, run:\n  {command}"
-        if options.config.token is not None:
+        if options.settings.token is TokenSource.SUPPLIED:
             message += "\nAdd '-c token=TOKEN' with the token that you configured."
     data_dir = None if options is None else options.data_dir
     return {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}, message
 
 
 def _start_command(overview: ClusterOverview) -> str:
-    """Return the command that starts a cluster with the same data directory and settings, except for its token."""
+    """Return the command that starts a cluster again. Its settings are stored in the data directory."""
     options, words = overview.options, ["rayqueue", "start"]
     if options.name != "default":
         words += ["--name", options.name]
     data_dir = options.requested_data_dir or options.data_dir
     if not data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ):
         words += ["--data-dir", data_dir]
-    if options.brokers is not None:  # Brokers may have been added or removed since the start.
-        words += ["--brokers", str(max(1, sum(broker.drain is None for broker in overview.metadata.brokers)))]
-    for label, condition in options.node_selector.items():
-        words += ["--node-selector", f"{label}={condition}"]
-    # Settings are not stored in the data directory. A restart without a longer retention.ms would delete records.
-    config = options.config
-    for name in config.differing(BrokerConfig.parse()):
-        if name in config.topic_defaults:
-            words += ["-c", f"{name}={config.topic_defaults[name]}"]
-        elif name != "token":
-            words += ["-c", f"{name}={to_text(getattr(config, BrokerConfig.lookup(name).attribute))}"]
     return shlex.join(words)

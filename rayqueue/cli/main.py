@@ -17,6 +17,7 @@ import rayqueue
 from rayqueue.cli import output
 from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
+from rayqueue.cli.config import config_commands
 from rayqueue.cli.console import console
 from rayqueue.cli.demo.command import demo
 from rayqueue.cli.doctor import doctor
@@ -161,7 +162,7 @@ def cli() -> None:
 
 for _command in (demo, start, status, console, restart, shutdown, doctor, perf):
     cli.add_command(_command)
-for _command in (broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
+for _command in (config_commands, broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
     cli.add_command(_command)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
+from rayqueue.cli.config import confirm_deletions, yes_option
 from rayqueue.cli.consume import consume
 from rayqueue.cli.options import (
     Connection,
@@ -278,6 +279,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
 @click.argument("settings", nargs=-1, metavar="[SETTING=VALUE]...")
 @config_option("Change a topic setting. This is the same as passing it as an argument.")
 @click.option("--reset", multiple=True, metavar="SETTING", help="Restore the default of a setting. Can be repeated.")
+@yes_option
 @json_option
 @connection_options
 def alter_config(
@@ -285,12 +287,14 @@ def alter_config(
     settings: tuple[str, ...],
     config: dict[str, str],
     reset: tuple[str, ...],
+    yes: bool,
     as_json: bool,
     connection: Connection,
 ) -> None:
     """Change the settings of a topic.
 
-    The changes are in effect on every running replica when the command returns.
+    The changes are in effect on every running replica when the command returns. If a change deletes records, the
+    command shows how many and asks for confirmation.
 
     Examples:
 
@@ -303,6 +307,8 @@ def alter_config(
     if not changes:
         raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
     with connection.admin() as admin:
+        if not yes:
+            confirm_deletions(admin, changes, name)
         admin.alter_topic_config(name, changes)
         entries = admin.describe_topic_config(name)
     if as_json:

@@ -1,14 +1,16 @@
-"""The settings of a cluster's brokers, which are passed to `rayqueue.start`."""
+"""The settings of a cluster. They include the defaults of all topic settings."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from rayqueue.config.settings import (
     INT32_MAX,
     Config,
+    Scope,
+    Setting,
     boolean,
     byte_size,
     integer,
@@ -18,6 +20,7 @@ from rayqueue.config.settings import (
     path,
     setting,
     text,
+    to_text,
     token,
 )
 from rayqueue.config.topic import TopicConfig
@@ -26,6 +29,24 @@ from rayqueue.errors import ConfigError
 # The largest replication factor that applies by default. With three replicas, a partition can lose any one broker and
 # still have two copies of every acknowledged record.
 DEFAULT_REPLICAS_MAX = 3
+
+# The topic settings whose cluster-wide default has another name in Kafka, by that name.
+KAFKA_TOPIC_DEFAULTS = {
+    "log.cleaner.delete.retention.ms": "delete.retention.ms",
+    "log.cleaner.max.compaction.lag.ms": "max.compaction.lag.ms",
+    "log.cleaner.min.cleanable.ratio": "min.cleanable.dirty.ratio",
+    "log.cleaner.min.compaction.lag.ms": "min.compaction.lag.ms",
+    "log.cleanup.policy": "cleanup.policy",
+    "log.flush.interval.messages": "flush.messages",
+    "log.flush.interval.ms": "flush.ms",
+    "log.message.timestamp.after.max.ms": "message.timestamp.after.max.ms",
+    "log.message.timestamp.type": "message.timestamp.type",
+    "log.retention.bytes": "retention.bytes",
+    "log.retention.ms": "retention.ms",
+    "log.roll.ms": "segment.ms",
+    "log.segment.bytes": "segment.bytes",
+    "message.max.bytes": "max.message.bytes",
+}
 
 
 @dataclass(frozen=True)
@@ -52,57 +73,69 @@ class BrokerConfig(Config, kind="broker"):
         None,
         optional(integer(1, 256)),
         "Number of `PartitionReplica` actors for each broker. If it is not set, there is about one per CPU core.",
+        scope=Scope.RESTART,
     )
     num_standby_replica_actors: int = setting(
-        1, integer(0, 256), "Number of idle processes that each broker keeps ready to replace a failed replica actor."
+        1,
+        integer(0, 256),
+        "Number of idle processes that each broker keeps ready to replace a failed replica actor.",
+        scope=Scope.RESTART,
     )
     listen_host: str | None = setting(
         None,
         optional(text),
         "Address that the servers listen on. If it is not set, it is the loopback address if rayqueue or "
         "`ray.init()` started Ray on this machine, and the node's address otherwise.",
+        scope=Scope.NODE,
     )
     advertised_host: str | None = setting(
         None,
         optional(text),
         "Host that clients connect to. If it is not set, it is the address that the servers listen on.",
+        scope=Scope.NODE,
     )
     port: int = setting(
         0,
         integer(0, 65_535),
         "Port of broker 0. The ports of all other processes are derived from it. With 0, each process picks a free "
         "port and keeps it across restarts.",
+        scope=Scope.NODE,
     )
     token: str | None = setting(
         None,
         optional(token),
         "Access token that clients must present. If it is not set, the cluster generates one when it listens on a "
-        "network address.",
+        "network address. A token that you supply is not stored, so every start needs it.",
         secret=True,
+        scope=Scope.NODE,
     )
     security_protocol: str = setting(
         "PLAINTEXT",
         one_of("PLAINTEXT", "SSL"),
         "Protocol of all listeners and of the connections between the cluster's processes: `PLAINTEXT`, or `SSL` for "
         "TLS.",
+        scope=Scope.NODE,
     )
     ssl_ca_location: str | None = setting(
         None,
         optional(path),
         "Path of the PEM file with the CA certificates that the processes use to verify each other, on every node. If "
         "it is not set, they use the system's CA certificates.",
+        scope=Scope.NODE,
     )
     ssl_certificate_location: str | None = setting(
         None,
         optional(path),
         "Path of the PEM file with the node's certificate chain, on every node. The certificate must be valid for the "
         "node's advertised host. It is required with `security.protocol=SSL`.",
+        scope=Scope.NODE,
     )
     ssl_key_location: str | None = setting(
         None,
         optional(path),
         "Path of the PEM file with the certificate's unencrypted private key, on every node. If it is not set, the "
         "key must be in the certificate file.",
+        scope=Scope.NODE,
     )
     console_enable: bool = setting(
         True, boolean, "Whether the cluster runs the web console, which also serves the Prometheus metrics."
@@ -112,6 +145,7 @@ class BrokerConfig(Config, kind="broker"):
         integer(0, 65_535),
         "Port of the web console. With 0, it is `port` + 999 if `port` is set. Otherwise the console picks a free port "
         "and keeps it across restarts. The command `rayqueue start` makes it try 8092 first.",
+        scope=Scope.NODE,
     )
     console_read_only: bool = setting(
         False, boolean, "Whether the web console rejects all changes, such as creating topics and producing records."
@@ -284,15 +318,65 @@ class BrokerConfig(Config, kind="broker"):
         TopicConfig.parse(topic)
         return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=TopicConfig.to_texts(topic))
 
-    def differing(self, other: BrokerConfig) -> list[str]:
-        """Returns the dotted names of the settings that have another value in `other`."""
-        names = [s.name for s in self.settings().values() if getattr(self, s.attribute) != getattr(other, s.attribute)]
-        ours, theirs = self.topic_defaults, other.topic_defaults
-        return names + [name for name in sorted({*ours, *theirs}) if ours.get(name) != theirs.get(name)]
+    @classmethod
+    def all_settings(cls) -> dict[str, Setting]:
+        """Returns the declarations of the broker settings and the topic defaults, by dotted name."""
+        return cls.settings() | TopicConfig.settings()
+
+    @classmethod
+    def find_any(cls, key: str) -> Setting | None:
+        """Returns the broker setting or the topic default with this name, or with this name in Kafka, or `None`."""
+        name = key.replace("_", ".")
+        return TopicConfig.find(KAFKA_TOPIC_DEFAULTS.get(name, name)) or cls.find(name)
+
+    @classmethod
+    def parse_changes(cls, given: Any) -> dict[str, str | None]:
+        """Validates each setting in a dict or a pydantic model, and returns canonical text by dotted name.
+
+        A value of `None` stands for the default, both in `given` and in the result.
+
+        Raises:
+            ConfigError: A name is unknown, a value is invalid, or two names of one setting have different values.
+        """
+        changes: dict[str, str | None] = {}
+        for key, value in as_mapping(given).items():
+            declared = cls.find_any(str(key)) or cls.lookup(key)
+            if value is not None:
+                owner = cls if declared.name in cls.settings() else TopicConfig
+                value = to_text(owner.normalize({declared.name: value})[declared.attribute])
+            value = None if value == "" and declared.default is None else value
+            if changes.setdefault(declared.name, value) != value:
+                raise ConfigError(f"The setting {declared.name!r} is given twice with different values. Omit one.")
+        return changes
+
+    def differing(self, other: BrokerConfig, scopes: Collection[Scope]) -> list[str]:
+        """Returns the dotted names of the broker settings in `scopes` that have another value in `other`."""
+        return [
+            name
+            for name, declared in self.settings().items()
+            if declared.scope in scopes
+            and not declared.secret
+            and getattr(self, declared.attribute) != getattr(other, declared.attribute)
+        ]
 
     @classmethod
     def _accepted_names(cls) -> list[str]:
-        return [*cls.settings(), *TopicConfig.settings()]
+        return list(cls.all_settings())
+
+
+class LiveConfig(BrokerConfig, kind="broker"):
+    """The settings of one running process, which follow the metadata log.
+
+    All components of the process share this object. A component sees a change if it reads the attribute at each use.
+    """
+
+    def __init__(self, config: BrokerConfig) -> None:
+        vars(self).update(vars(config))
+
+    def update(self, config: BrokerConfig, scopes: Collection[Scope]) -> None:
+        """Takes the topic defaults and the settings in `scopes` from `config`."""
+        attributes = [declared.attribute for declared in self.settings().values() if declared.scope in scopes]
+        vars(self).update({name: getattr(config, name) for name in (*attributes, "topic_defaults")})
 
 
 def default_data_dir(cluster: str, environment: Mapping[str, str]) -> str:

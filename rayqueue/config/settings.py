@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import enum
 import functools
 import os
 import re
@@ -54,6 +55,17 @@ _UNSUPPORTED = {
 # Declarations
 
 
+class Scope(enum.StrEnum):
+    """When a change of a broker or topic setting takes effect."""
+
+    # Immediately, in all running processes.
+    DYNAMIC = "dynamic"
+    # When a broker is started again, for example by `rayqueue restart`.
+    RESTART = "restart"
+    # When the whole cluster is started again. These settings determine how the processes reach each other.
+    NODE = "node"
+
+
 @dataclasses.dataclass(frozen=True)
 class Setting:
     """The declaration of one setting.
@@ -66,6 +78,7 @@ class Setting:
         aliases: The names that other Kafka clients use for this setting.
         convert_alias: Converts a value that was given under an alias, if the alias has another unit or range.
         secret: Whether the value must never be displayed.
+        scope: When a change takes effect. It has no meaning for the settings of clients.
     """
 
     name: str
@@ -75,6 +88,7 @@ class Setting:
     aliases: Sequence[str]
     convert_alias: Validator | None
     secret: bool
+    scope: Scope
 
     @property
     def attribute(self) -> str:
@@ -90,10 +104,11 @@ def setting(
     aliases: Sequence[str] = (),
     convert_alias: Validator | None = None,
     secret: bool = False,
+    scope: Scope = Scope.DYNAMIC,
 ) -> Any:
     """Declares a field of a `Config` class as a `Setting`. A `secret` value does not appear in the `repr`."""
     return dataclasses.field(
-        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret)}
+        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope)}
     )
 
 
@@ -112,7 +127,7 @@ class Config:
 
     def __init_subclass__(cls, kind: str) -> None:
         cls.kind = kind
-        CONFIG_CLASSES[kind] = cls
+        CONFIG_CLASSES.setdefault(kind, cls)
 
     @classmethod
     @functools.cache

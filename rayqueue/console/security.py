@@ -163,7 +163,7 @@ def _check_host(request: web.Request, options: BrokerOptions) -> None:
     if not (_is_ip_address(host) or host in own_names or _is_configured_host(host, options)):
         raise web.HTTPForbidden(
             text=f"The console does not accept the host name {host!r}. Use the node's IP address, or add the name to "
-            "console.allowed.hosts and restart the cluster."
+            "console.allowed.hosts with 'rayqueue config set'."
         )
 
 

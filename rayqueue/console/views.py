@@ -17,10 +17,10 @@ from aiohttp import web
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     OffsetReset,
-    describe_config,
     describe_partition,
     user_schema,
 )
+from rayqueue.client.admin.settings import describe_topic_config
 from rayqueue.client.values.schema_text import parse_schema
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
@@ -245,7 +245,7 @@ async def describe_topic(request: web.Request) -> web.Response:
                 {"name": field.name, "type": str(ColumnType(field)), "nullable": field.nullable}
                 for field in user_schema(topic.info) or ()
             ],
-            "settings": list(describe_config(topic.info).values()),
+            "settings": list(describe_topic_config(topic.info).values()),
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
             "history": sampler.history.topic(name),
             "rejections": [rejection for rejection in sample.status.rejections if rejection.topic == name],
@@ -277,14 +277,20 @@ async def create_topic(request: web.Request) -> web.Response:
 class _TopicChange(msgspec.Struct):
     settings: dict[str, str | None] = {}
     partitions: int | None = None
+    confirmed: bool = False
 
 
 @routes.patch("/api/topics/{topic}")
 async def change_topic(request: web.Request) -> web.Response:
-    """Changes settings, of which null restores the default, or adds partitions."""
+    """Changes settings, of which null restores the default, or adds partitions.
+
+    A change that deletes records needs `confirmed`. Without it, the response has status 409 and describes the effect.
+    """
     name, admin = request.match_info["topic"], request.app[CONTEXT].admin
     change = await read_body(request, _TopicChange)
     if change.settings:
+        if not change.confirmed and (affected := await admin.preview_config_change(change.settings, name)):
+            raise web.HTTPConflict(text=f"This change deletes records of {affected[0]}")
         await admin.alter_topic_config(name, change.settings)
     if change.partitions is not None:
         await admin.create_partitions(name, change.partitions)

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Container
 from operator import attrgetter
 
+from rayqueue.config.settings import Scope
 from rayqueue.health.status import (
     MAX_LISTED,
     ClusterStatus,
@@ -77,6 +78,7 @@ class HealthModel:
             processes=list(processes.values()),
             rejections=self._recent_rejections(report, now_ms),
             voters=controller.voters if controller else [],
+            pending_settings=_pending_settings(report),
         )
         serving = {process.incarnation for process, one in processes.items() if one.state == "running"}
         if self._topics is None or self._topics[0] != serving:
@@ -147,6 +149,18 @@ def _process_state(
     if report.state == "running" and needs_session and not has_session:
         return "gone", "the active coordinator receives no heartbeats from the process"
     return report.state, report.problem
+
+
+def _pending_settings(report: ClusterReport) -> dict[str, str]:
+    """Returns the scope of the restart that each changed setting waits for."""
+    pending: dict[str, str] = {}
+    for process, one in report.processes:
+        for name in one.pending_settings if one else ():
+            if process.role == "coordinator":
+                pending[name] = Scope.NODE.value
+            else:
+                pending.setdefault(name, Scope.RESTART.value)
+    return dict(sorted(pending.items()))
 
 
 def process_findings(processes: list[ProcessStatus], lost_nodes: Container[str]) -> list[Finding]:

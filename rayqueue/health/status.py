@@ -240,6 +240,8 @@ class ClusterStatus:
         groups_error: The reason why the groups could not be listed, or `""`.
         console_url: The URL of the web console. It is `None` if the console is disabled or has not started yet, or if
             the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
+        pending_settings: The changed settings that are not in effect yet, by name. The value is `"restart"` if a
+            rolling restart applies the setting, and `"node"` if the cluster must be shut down and started.
     """
 
     name: str
@@ -258,6 +260,7 @@ class ClusterStatus:
     rejections: list[RejectionStatus] = field(default_factory=list)
     groups_error: str = ""
     console_url: str | None = None
+    pending_settings: dict[str, str] = field(default_factory=dict)
 
     @property
     def problems(self) -> list[str]:
@@ -391,6 +394,11 @@ class ClusterStatus:
             lines += ["", "Recently rejected requests:"]
         for rejection in self.rejections if verbose else self.rejections[:MAX_LISTED]:
             lines += _wrap(f"{rejection.summary}: {rejection.message}", "  - ", "    ", break_long_words=True)
+        if self.pending_settings:
+            lines += ["", "Changed settings that wait for a restart:"]
+        for name, scope in self.pending_settings.items():
+            commands = "'rayqueue restart'" if scope == "restart" else "'rayqueue shutdown' and 'rayqueue start'"
+            lines += _wrap(f"{name}: run {commands}", "  - ", "    ")
         if self.problems:
             lines += ["", "Problems:"]
         for problem in self.problems:

@@ -240,6 +240,38 @@ class AlterConfigRequest(msgspec.Struct, array_like=True):
     validate_only: bool = False
 
 
+# --- The cluster's settings ---
+
+
+class TokenSource(enum.Enum):
+    """Where the client token of a cluster comes from. The token itself is never in the metadata."""
+
+    NONE = "none"
+    # The cluster has generated the token, and keeps it in the data directory.
+    GENERATED = "generated"
+    # The user passes the token to every start.
+    SUPPLIED = "supplied"
+
+
+class DescribeClusterConfigRequest(msgspec.Struct, array_like=True):
+    """Requests the cluster's settings from the active coordinator."""
+
+
+class AlterClusterConfigRequest(msgspec.Struct, array_like=True):
+    """Changes broker settings and topic defaults. A value of `None` restores the built-in default."""
+
+    configs: Annotated[dict[Name, Name | None], msgspec.Meta(max_length=MAX_SHORT_LIST)]
+    timeout_ms: int = 30_000
+    validate_only: bool = False
+
+
+class ClusterConfigResponse(ChangeResponse):
+    """The settings that have been set, as text by dotted name. After a change, they include that change."""
+
+    values: dict[str, str]
+    token: TokenSource
+
+
 # --- Partitions ---
 
 
@@ -504,6 +536,8 @@ REGISTER_REPLICA_ACTOR = Api(10_215, "RegisterReplicaActor", RegisterReplicaActo
 REGISTER_GROUP_ACTOR = Api(10_216, "RegisterGroupActor", RegisterGroupActor, Registered, members_only=True)
 ALLOCATE_PRODUCER_IDS = Api(10_217, "AllocateProducerIds", AllocateProducerIds, ProducerIdBlock, members_only=True)
 REGISTER_CONSOLE = Api(10_218, "RegisterConsole", RegisterConsole, Registered, members_only=True)
+DESCRIBE_CLUSTER_CONFIG = Api(10_230, "DescribeClusterConfig", DescribeClusterConfigRequest, ClusterConfigResponse)
+ALTER_CLUSTER_CONFIG = Api(10_231, "AlterClusterConfig", AlterClusterConfigRequest, ClusterConfigResponse)
 
 
 # --- Heartbeats and Raft ---
@@ -513,7 +547,7 @@ NO_FETCH = -1
 
 
 class HeartbeatRequest(msgspec.Struct, array_like=True, gc=False):
-    """Shows a coordinator that a process is alive, and fetches the metadata log. See `actors.coordinator_client`.
+    """Shows a coordinator that a process is alive, and fetches the metadata log. See `server.coordinator_client`.
 
     Attributes:
         incarnation: The sending process.

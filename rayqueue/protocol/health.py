@@ -65,6 +65,8 @@ class ProcessReport(msgspec.Struct):
         slot: The slot that a replica actor serves, or -1.
         disk_problem: Why the process cannot write to its directory, or "".
         rejections: The requests of clients that the process has rejected.
+        pending_settings: The changed settings that wait for a restart. For a coordinator, that is a restart of the
+            whole cluster.
     """
 
     role: str
@@ -83,6 +85,7 @@ class ProcessReport(msgspec.Struct):
     slot: int = -1
     disk_problem: str = ""
     rejections: list[Rejection] = []
+    pending_settings: list[str] = []
 
 
 class ControllerReport(msgspec.Struct, array_like=True):

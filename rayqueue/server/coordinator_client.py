@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from rayqueue._internal.backoff import doubled
@@ -74,7 +74,6 @@ class MetadataLoader:
     """Replays the committed metadata log into a `ClusterState`.
 
     Args:
-        topic_defaults: The cluster's defaults for topic settings.
         listener: Called after each batch of records.
         on_error: Called once if a record cannot be decoded or replayed. The loader accepts nothing afterwards.
 
@@ -84,13 +83,10 @@ class MetadataLoader:
         failed: Whether `on_error` was called.
     """
 
-    def __init__(
-        self, topic_defaults: Mapping[str, str], listener: MetadataListener, on_error: Callable[[RayQueueError], None]
-    ) -> None:
-        self.state = ClusterState(topic_defaults)
+    def __init__(self, listener: MetadataListener, on_error: Callable[[RayQueueError], None]) -> None:
+        self.state = ClusterState()
         self.index = 0
         self.failed = False
-        self._topic_defaults = topic_defaults
         self._listener = listener
         self._on_error = on_error
         self._advanced = Condition()
@@ -105,7 +101,7 @@ class MetadataLoader:
             return
         is_snapshot = batch.start_index == 0
         assert is_snapshot or batch.start_index == self.index, "The coordinator skipped metadata records."
-        state = ClusterState(self._topic_defaults) if is_snapshot else self.state
+        state = ClusterState() if is_snapshot else self.state
         try:
             # Decoding comes first, so that an unknown record does not leave half of a command in the state.
             records = [decode_record(data) for data in batch.records]
@@ -143,7 +139,7 @@ class CoordinatorClient:
         self._incarnation = incarnation
         self._loader = loader
         self._spawn = spawn
-        self._timeout_s = (config.broker_session_timeout_ms + config.broker_heartbeat_interval_ms) / 1000
+        self._config = config
         self._initial_addresses: set[Address] = set()
         self._tasks: dict[Address, asyncio.Task[None]] = {}
         self._errors: dict[Address, RayQueueError] = {}
@@ -152,6 +148,10 @@ class CoordinatorClient:
         self._has_session = False
         self._applied_index = 0
         self._loading = False
+
+    @property
+    def _timeout_s(self) -> float:
+        return (self._config.broker_session_timeout_ms + self._config.broker_heartbeat_interval_ms) / 1000
 
     def start(self, addresses: Iterable[Address]) -> None:
         """Connects to the coordinators that are known at the start. The client never forgets these addresses."""

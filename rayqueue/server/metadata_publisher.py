@@ -116,16 +116,33 @@ class MetadataPublisher:
         self.log = PublishedLog([], 0)
         self._loop = loop
         self._notify = notify
-        self._interval_s = config.broker_heartbeat_interval_ms / 1000
-        self._timeout_s = config.broker_session_timeout_ms / 1000
+        self._config = config
         self._epoch = NOT_ACTIVE
         self._subscribers: dict[ServerConnection, _Subscriber] = {}
         self._disconnected: dict[str, float] = {}  # The time of the disconnect, by incarnation.
         self._next_responses_s = 0.0
         self._timer_due_s = float("inf")
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def _interval_s(self) -> float:
+        return self._config.broker_heartbeat_interval_ms / 1000
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._config.broker_session_timeout_ms / 1000
 
     def start(self) -> None:
         """Starts the timer that answers heartbeats and expires sessions."""
+        self._on_timer()
+
+    def restart_timer(self) -> None:
+        """Applies a new heartbeat interval or session timeout. Every process gets the whole timeout from now on."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._next_responses_s = 0.0
+        for subscriber in self._subscribers.values():
+            subscriber.last_heartbeat_s = self._loop.time()
         self._on_timer()
 
     def set_epoch(self, epoch: int) -> None:
@@ -265,4 +282,4 @@ class MetadataPublisher:
                 connection.close()
         # uvloop's clock has a resolution of one millisecond.
         self._timer_due_s = due_s + 0.001
-        self._loop.call_at(self._timer_due_s, self._on_timer)
+        self._timer = self._loop.call_at(self._timer_due_s, self._on_timer)

@@ -1,6 +1,7 @@
 """The options that actors are started with, and the reports that they return through Ray.
 
-Ray restarts an actor with its original options, so anything that can change later must come from the data directory.
+Ray restarts an actor with its original options, so anything that can change later must come from the data directory or
+from the metadata log.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.protocol.health import ControllerReport
-from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord
+from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord, SettingsRecord
 from rayqueue.server.coordination.placement import (
     CONSOLE_PORT_OFFSET,
     COORDINATOR_PORT_OFFSET,
@@ -35,7 +36,7 @@ class ActorOptions:
     Attributes:
         name: The name of the cluster.
         cluster_id: The id of the cluster. It is empty for the coordinator that creates the cluster.
-        config: The broker settings.
+        config: The broker settings at the start. A running actor replaces them with a `LiveConfig`.
         data_dir: The absolute path of the data directory on the actor's node.
         listen_host: The address to listen on.
         advertised_host: The host that other processes connect to.
@@ -72,16 +73,14 @@ class CoordinatorOptions(ActorOptions):
     Attributes:
         coordinator_id: Its number within the cluster.
         requested_data_dir: The data directory as the user gave it. Each node expands a leading `~` itself.
-        brokers: The number of brokers that `rayqueue.start` requested, or None.
-        node_selector: The Ray labels of the nodes for brokers. If it is empty, the stable nodes are used.
+        settings: The stored form of the settings at the start, which the controller adds to the log if they are new.
         loopback: Whether the cluster is only reachable from its own machine.
         peers: The addresses of the other coordinators, by id.
     """
 
     coordinator_id: int = 0
     requested_data_dir: str = ""
-    brokers: int | None = None
-    node_selector: dict[str, str] = field(default_factory=dict)
+    settings: SettingsRecord
     loopback: bool = True
     peers: dict[int, Address] = field(default_factory=dict)
 

@@ -22,13 +22,15 @@ from rayqueue._internal.files import OsFiles
 from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.coordinator_directory import CoordinatorIdentity
+from rayqueue.actors.coordinator_directory import CoordinatorIdentity, settings_for_start
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.settings import to_text
 from rayqueue.errors import RequestTimeout
 from rayqueue.format.ipc import PREFIX
 from rayqueue.net.addresses import format_addresses
+from rayqueue.server.coordination.metadata import SettingsRecord
+from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url
 from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
@@ -54,7 +56,7 @@ class InProcessCluster:
 
     Args:
         data_dir: The directory for the cluster's files. A cluster that starts on an existing directory recovers its
-            topics and records.
+            topics, records and settings.
         brokers: The number of brokers.
         config: Broker settings and topic defaults, as for `rayqueue.start`.
         replicas: The number of replica actors per broker. This is not the replication factor.
@@ -85,7 +87,10 @@ class InProcessCluster:
         console: bool = False,
     ) -> None:
         self.data_dir = Path(data_dir)
-        self._config = dataclasses.replace(BrokerConfig.parse(config), console_enable=console)
+        arguments, self._token = StartSettings.parse(config)
+        changes = {**(arguments.changes or {}), "console.enable": to_text(console)}
+        self._arguments = dataclasses.replace(arguments, changes=changes)
+        self._settings = SettingsRecord()
         self._broker_count = brokers
         self._coordinator_count = coordinators
         self._pool_size = replicas
@@ -122,7 +127,7 @@ class InProcessCluster:
     def console_url(self) -> str | None:
         """The URL of the web console, or None if it is not running. It stops and starts with broker 0."""
         ports = [console.port for console in self._consoles.copy().values() if console.ready.is_set()]
-        return console_url(self._config, HOST, ports[0]) if ports else None
+        return console_url(self._settings.config(), HOST, ports[0]) if ports else None
 
     @property
     def active_coordinator_id(self) -> int | None:
@@ -138,8 +143,12 @@ class InProcessCluster:
             timeout_s: The maximum time to wait for each component, in seconds.
 
         Raises:
+            ConfigError: The settings are invalid, or `rayqueue.start` would reject them for the existing cluster.
             RequestTimeout: A component did not become ready in time.
         """
+        self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
+        # A later start of this object must not undo the changes that were made in the meantime.
+        self._arguments = dataclasses.replace(self._arguments, changes={})
         self._stopped.clear()
         self._coordinators.clear()
         self._network.attach()
@@ -159,7 +168,7 @@ class InProcessCluster:
             self._launch_broker(broker_id)
         self._wait_for_brokers(timeout_s)
         _poll(self._all_coordinators_vote, timeout_s, "The coordinators did not form a quorum")
-        if self._config.console_enable:
+        if self._settings.config().console_enable:
             self._launch_console(self._brokers[0].options)  # The broker would start it up to a second later.
             _wait_until_ready(self._consoles[0], timeout_s)
 
@@ -375,7 +384,10 @@ class InProcessCluster:
 
     def _launch_coordinator(self, coordinator_id: int) -> Coordinator:
         options = CoordinatorOptions(
-            **self._common_options(coordinator_id), coordinator_id=coordinator_id, peers=self._coordinator_addresses()
+            **self._common_options(coordinator_id),
+            settings=self._settings,
+            coordinator_id=coordinator_id,
+            peers=self._coordinator_addresses(),
         )
         connector = partial(FaultyConnector, self._network, Node("coordinator", coordinator_id))
         self._coordinators[coordinator_id] = Coordinator(options, connector_factory=connector)
@@ -388,11 +400,11 @@ class InProcessCluster:
         return {
             "name": "inprocess",
             "cluster_id": self._cluster_id,
-            "config": self._config,
+            "config": self._settings.config(),
             "data_dir": str(self.data_dir),
             "listen_host": HOST,
             "advertised_host": HOST,
-            "token": self._config.token,
+            "token": self._token,
             "member_token": self._member_token,
             "node_id": f"node-{node}",
         }

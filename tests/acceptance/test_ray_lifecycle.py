@@ -85,6 +85,7 @@ def test_start_rejects_conflicting_or_invalid_arguments(cluster, tmp_path):
     for arguments in (
         {"data_dir": tmp_path},
         {"config": {**SMALL, "retention.ms": 1000}},
+        {"config": {"token": "not-the-token-of-the-cluster"}},
         {"config": {"retention.msec": 1}},
         {"name": "127.0.0.1:9092"},
         {"brokers": 0},
@@ -119,13 +120,20 @@ def test_shutdown_ends_all_processes_and_start_restores_all_data(env: Env, clust
     env.fill(topic, 10)
     with env.consumer(group_id=group, **PATIENT) as consumer:
         consumer.commit(offsets={(topic, 0): 7})
-    before = cluster.status()
+    rayqueue.start(config={"retention.ms": -1})
+    settings, before = env.admin.describe_cluster_config(), cluster.status()
+    assert settings["retention.ms"].value == "-1"
     rayqueue.shutdown()
     assert [process for process in before.processes if process_title(process)] == []
     assert_not_running("default")
     rayqueue.shutdown()
 
-    again = rayqueue.start(data_dir=data_dir, config=SMALL)
+    with pytest.raises(errors.ConfigError):
+        rayqueue.start(data_dir=data_dir, config={"retention.ms": "1000d"})
+    assert_not_running("default")
+    again = rayqueue.start(data_dir=data_dir)
+    assert env.admin.describe_cluster_config() == settings
+    assert sorted(one.name for one in again.status().processes) == sorted(one.name for one in before.processes)
     assert (again.cluster_id, again.bootstrap_servers) == (cluster.cluster_id, cluster.bootstrap_servers)
     assert again.status().healthy
     assert env.admin.describe_topic_config(topic)["retention.ms"].value == "123456789"
@@ -176,6 +184,17 @@ def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):
             patch.setenv("RAYQUEUE_TOKEN", cluster.token)
             with rayqueue.AdminClient(servers) as admin:
                 assert admin.list_topics() == ["t"]
+
+
+@pytest.mark.soak
+def test_rolling_restart_applies_the_settings_that_wait_for_it():
+    with rayqueue.testing.cluster(config=SMALL) as cluster, rayqueue.AdminClient(cluster=cluster.name) as admin:
+        admin.alter_cluster_config({"num.replica.actors": 2})
+        assert cluster.status().pending_settings == {"num.replica.actors": "restart"}
+        rayqueue.cluster.restart(cluster.name)
+        status = wait_until_healthy(cluster)
+        assert status.pending_settings == {}
+        assert [process.slot for process in status.processes if process.role == "replica"] == [0, 1]
 
 
 @pytest.mark.slow

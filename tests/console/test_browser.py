@@ -122,6 +122,13 @@ def test_topic_is_created_configured_and_deleted(env, page):
     page.get_by_label("Value").fill("2h")
     click(page, "Save")
     expect(page.get_by_role("cell", name="7200000")).to_be_visible()
+    env.default_producer.produce(name, {"city": "Oslo", "km": 1.0}).result()
+    click(page, "Edit retention.ms")
+    page.get_by_label("Value").fill("1h")
+    click(page, "Save")
+    expect(page.get_by_role("dialog", name="Confirm the change")).to_contain_text(name)
+    click(page, "Change and delete records")
+    expect(page.get_by_role("cell", name="3600000").first).to_be_visible()
 
     click(page, "Delete")
     page.get_by_label("Type the name").fill(name)

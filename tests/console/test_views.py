@@ -76,6 +76,15 @@ def test_topics_are_searched_sorted_and_paged(env, api, monkeypatch):
     assert api.get("/api/topics", sort="color").error == (400, "ConfigError")
 
 
+def test_change_that_deletes_records_needs_confirmation(env, api):
+    topic, change = env.topic(config={"retention.ms": -1}), {"settings": {"retention.ms": "1h"}}
+    env.fill(topic, 3)
+    assert api.request("PATCH", f"/api/topics/{topic}", change).status == 409
+    assert env.admin.describe_topic(topic).configs["retention.ms"] == "-1"
+    assert api.request("PATCH", f"/api/topics/{topic}", {**change, "confirmed": True}).status == 200
+    assert env.admin.describe_topic(topic).configs["retention.ms"] == "3600000"
+
+
 def test_topic_is_created_changed_and_deleted(env, api):
     new = {"name": "made", "schema": "city:string not null, km:float64", "key_column": "city"}
     assert api.post("/api/topics", new).status == 200

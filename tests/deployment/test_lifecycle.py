@@ -49,12 +49,12 @@ def test_interrupted_restart_restarts_the_stopped_coordinator(kill):
 
 
 @pytest.mark.soak
-def test_one_of_two_concurrent_starts_with_different_settings_fails(ray_connection, tmp_path, monkeypatch):
+def test_one_of_two_concurrent_starts_with_different_tokens_fails(ray_connection, tmp_path, monkeypatch):
     plan, barrier = lifecycle._plan_coordinators, threading.Barrier(2, timeout=RAY_TIMEOUT)
     monkeypatch.setattr(lifecycle, "_plan_coordinators", lambda *args: (barrier.wait(), plan(*args))[1])
     try:
         with ThreadPoolExecutor(2) as pool:
-            starts = [pool.submit(rayqueue.start, "race", 1, tmp_path, SMALL | {"retention.ms": n}) for n in (1, 2)]
+            starts = [pool.submit(rayqueue.start, "race", 1, tmp_path, SMALL | {"token": token}) for token in "ab"]
         assert {type(start.exception()) for start in starts} == {errors.ConfigError, type(None)}
         assert rayqueue.status("race").healthy
     finally:

@@ -13,6 +13,7 @@ from rayqueue.actors.deployment import nodes, placer
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import ConfigError
+from rayqueue.server.coordination.metadata import SettingsRecord
 from rayqueue.testing import wait_until
 from tests.unit.actors.servers import HOST, MEMBER_TOKEN, Servers
 
@@ -43,7 +44,8 @@ def test_every_usable_node_that_matches_the_selector_gets_a_broker(tmp_path, mon
     )
     with closing(Servers(tmp_path / "a")) as servers:
         create_placer = partial(placer.RayPlacer, actors=actors)
-        first = servers.active_coordinator(create_placer=create_placer, node_id="a", node_selector=SELECTOR)
+        settings = SettingsRecord(1, node_selector=SELECTOR)
+        first = servers.active_coordinator(create_placer=create_placer, node_id="a", settings=settings)
         wait_until(lambda: brokers.keys() == {"a", "b", "c"} and coordinators.keys() >= {1, 2})
         assert (coordinators[1].node_id, coordinators[2].node_id) == ("b", "c")
         assert brokers["b"].member_token == coordinators[1].member_token == MEMBER_TOKEN

@@ -92,7 +92,7 @@ def test_create_topics_reports_the_defaults_that_it_applied(env, validate_only):
     configs = {entry["name"]: (entry["value"], entry["config_source"]) for entry in result["configs"]}
     assert [configs[key] for key in ("segment.ms", "retention.ms", "retention.bytes")] == [
         ("3600000", 1),
-        ("-1", 4),
+        ("-1", 3),
         ("-1", 5),
     ]
     (described,) = connection.call(apis.METADATA, {"topics": [topic]})["topics"]
@@ -175,12 +175,12 @@ def test_describe_configs(env):
     connection, topic = env.connect(), new_topic(configs={"retention.ms": "5"})
     create(connection, topic)
     (entry,) = describe(connection, topic["name"], keys=["retention.ms", "x"], include_synonyms=True).values()
-    assert [(one["value"], one["source"]) for one in entry["synonyms"]] == [("5", 1), ("-1", 4), ("604800000", 5)]
+    assert [(one["value"], one["source"]) for one in entry["synonyms"]] == [("5", 1), ("-1", 3), ("604800000", 5)]
     assert describe(connection, "missing") == KafkaError.UNKNOWN_TOPIC_OR_PART
     assert describe(connection, "7", BROKER) == describe(connection, "g", GROUP) == KafkaError.INVALID_REQUEST
-    assert describe(connection, "", BROKER) == {}
+    assert describe(connection, "", BROKER)["log.retention.ms"]["value"] == "-1"
     partitions = describe(connection, "10000", BROKER)["offsets.topic.num.partitions"]
-    assert (partitions["value"], partitions["read_only"], partitions["synonyms"]) == ("2", True, [])
+    assert (partitions["value"], partitions["read_only"], partitions["synonyms"]) == ("2", False, [])
     listed = connection.call(apis.LIST_CONFIG_RESOURCES, {"resource_types": [BROKER]})["config_resources"]
     assert sorted(one["resource_name"] for one in listed) == ["0", "10000"]
 
@@ -202,13 +202,30 @@ def test_alter_configs(env):
     assert alter(connection, name, (SET, "flush.ms", "1"), validate_only=True) == 0
     for invalid in [(SET, "preallocate", "true"), (APPEND, "segment.ms", "1"), (SUBTRACT, "cleanup.policy", "compact")]:
         assert alter(connection, name, (SET, "flush.ms", "1"), invalid) == KafkaError.INVALID_CONFIG
-    assert alter(connection, "0", (SET, "num.partitions", "2"), kind=BROKER) == KafkaError.INVALID_REQUEST
     assert alter(connection, "0", (DELETE, "leader.replication.throttled.rate", None), kind=BROKER) == 0
     assert alter(connection, name, (DELETE, "leader.replication.throttled.replicas", None)) == 0
     assert overrides(connection, name) == {"cleanup.policy": "compact"}
 
     assert alter(connection, name, (SET, "retention.ms", "7"), api=apis.ALTER_CONFIGS) == 0
     assert overrides(connection, name) == {"retention.ms": "7"}
+
+
+def test_broker_settings_change_the_whole_cluster(start_cluster):
+    env = start_cluster(config={"retention.ms": -1})
+    connection, name = env.connect(), env.topic()
+    assert alter(connection, "", (SET, "log.roll.ms", "9"), (APPEND, "log.cleanup.policy", "compact"), kind=BROKER) == 0
+    assert alter(connection, "0", (SET, "num.partitions", "2"), kind=BROKER, api=apis.ALTER_CONFIGS) == 0
+    assert alter(connection, "0", (SET, "num.partitions", "3"), kind=BROKER, validate_only=True) == 0
+    assert alter(connection, "0", (SET, "num.partitions", "0"), kind=BROKER) == KafkaError.INVALID_CONFIG
+    assert alter(connection, "7", (SET, "num.partitions", "4"), kind=BROKER) == KafkaError.INVALID_REQUEST
+
+    assert describe(connection, "0", BROKER)["num.partitions"]["value"] == "2"
+    inherited = {
+        key: entry["value"] for key, entry in describe(connection, name).items() if entry["config_source"] == 3
+    }
+    assert inherited == {"retention.ms": "-1", "segment.ms": "9", "cleanup.policy": "compact,delete"}
+    assert alter(connection, "", (DELETE, "log.roll.ms", None), kind=BROKER) == 0
+    assert env.admin.describe_cluster_config()["segment.ms"].is_default
 
 
 def test_offsets_topic_is_protected(env):

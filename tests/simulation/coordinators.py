@@ -12,7 +12,6 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -36,10 +35,9 @@ from rayqueue.server.raft.raft import RaftConfig, RaftNode
 from tests.simulation.framework import Mutants, Nemesis, Network, Process, Result, Scheduler, Trace, between, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node
-from tests.unit.coordination.harness import FakeSchemas
+from tests.unit.coordination.harness import FakeSchemas, stored_settings
 
 BROKER, ACTOR = "the broker", "the replica actor"
-BROKER_CONFIG = BrokerConfig.parse(None)
 
 
 class Coordinator(Node):
@@ -57,7 +55,7 @@ class Coordinator(Node):
     def start(self) -> None:
         self.applied = 0
         self.raft = RaftNode(self.me, self.store.recovered(), self._config, self._random, self.clock.now_ms())
-        context = ControllerContext(BROKER_CONFIG, FakeSchemas(), lambda: self._random.randbytes(16))
+        context = ControllerContext(stored_settings(), FakeSchemas(), lambda: self._random.randbytes(16))
         self.core = CoordinatorNode(self.raft, context, ("host", self.coordinator_id), dict)
         self.process = Process(self._scheduler, self.clock, self.core, self._step, Tick(), self._perform)
         self.process.post(Tick())

@@ -11,6 +11,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.actors.coordinator import ArrowSchemas
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
 from rayqueue.format.batches import gap_batch
@@ -152,7 +153,7 @@ def test_widest_schema_is_accepted_and_its_batches_can_be_recovered():
 
 def use_as_replica(schema: pa.Schema) -> None:
     """Performs the operations of a replica that depend on the schema."""
-    validator = LogValidator(schema, "", 1 << 20)
+    validator = LogValidator(schema, "", BrokerConfig.parse({"socket.request.max.bytes": 1 << 20}))
     gap_batch(schema, 0, 0, 0, TIME)
     if any(getattr(kind, "list_size", 0) > 1000 or "fixed_size_binary" in str(kind) for kind in schema.types):
         return  # A row could take gigabytes.

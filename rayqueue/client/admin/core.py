@@ -22,11 +22,10 @@ from typing import Any, NamedTuple, TypeVar
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions
+from rayqueue.client.admin import descriptions, settings
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     ClusterDescription,
-    ConfigEntry,
     GroupDescription,
     GroupSummary,
     NewTopic,
@@ -35,6 +34,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
     user_schema,
 )
+from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -48,6 +48,7 @@ from rayqueue.client.arguments import (
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
 from rayqueue.client.values.tables import pandas_field
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
 from rayqueue.config.settings import merge
@@ -82,20 +83,25 @@ from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
+    ALTER_CLUSTER_CONFIG,
     ALTER_CONFIG,
     CREATE_PARTITIONS,
     CREATE_TOPICS,
     DELETE_TOPICS,
+    DESCRIBE_CLUSTER_CONFIG,
     ELECT_LEADERS,
     MAX_SCHEMA_BYTES,
     METADATA,
     REASSIGN_PARTITIONS,
+    AlterClusterConfigRequest,
     AlterConfigRequest,
     BrokerInfo,
     ChangeResponse,
+    ClusterConfigResponse,
     CreatePartitionsRequest,
     CreateTopicsRequest,
     DeleteTopicsRequest,
+    DescribeClusterConfigRequest,
     ElectLeadersRequest,
     Endpoint,
     MetadataRequest,
@@ -233,13 +239,57 @@ class AdminCore:
         logs = await self._describe_logs(topics)
         return [descriptions.describe_topic(topic, logs) for topic in topics]
 
+    # Settings
+
     async def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
-        return descriptions.describe_config(await self._topic(name))
+        return settings.describe_topic_config(await self._topic(name))
 
     async def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
         changes = _config_changes(config, await self._topic(name))
         response = await self._change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
         _check_results(response.results, "change")
+
+    async def describe_cluster_config(self) -> dict[str, ConfigEntry]:
+        return settings.describe_cluster_config(await self._stored_settings())
+
+    async def alter_cluster_config(self, config: Mapping[str, Any]) -> None:
+        await self._change(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(_cluster_changes(config), CHANGE_TIMEOUT_MS))
+
+    async def preview_config_change(self, config: Mapping[str, Any], topic: str | None) -> list[AffectedTopic]:
+        stored = (await self._stored_settings()).values
+        if topic is None:
+            changes = _cluster_changes(config)
+            await self._ask_coordinator(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(changes, validate_only=True))
+            candidates = [RetentionChange.of_cluster(one, changes, stored) for one in (await self._refresh()).topics]
+        else:
+            info = await self._topic(topic)
+            changes = _config_changes(config, info)
+            validated = await self._ask_coordinator(
+                ALTER_CONFIG, AlterConfigRequest(topic, changes, validate_only=True)
+            )
+            _check_results(validated.results, "change")
+            candidates = [RetentionChange.of(info, changes, stored)]
+        deleting = [change for change in candidates if change.changes]
+        logs = await self._describe_logs([change.topic for change in deleting])
+        affected = []
+        for change in deleting:
+            description = descriptions.describe_topic(change.topic, logs)
+            if any(partition.records != 0 for partition in description.partitions):
+                affected.append(change.describe(description, await self._first_recent_offsets(change, description)))
+        return affected
+
+    async def _first_recent_offsets(self, change: RetentionChange, topic: TopicDescription) -> dict[int, int]:
+        if change.max_age_ms is None:
+            return {}
+        keys = [(topic.name, partition.partition) for partition in topic.partitions if partition.records]
+        timestamp = max(0, wall_ms() - change.max_age_ms)
+        offsets = await self._list_offsets({topic.name: change.topic}, keys, timestamp)
+        return {number: offset for (_, number), offset in offsets.items()}
+
+    async def _stored_settings(self) -> ClusterConfigResponse:
+        response = await self._ask_coordinator(DESCRIBE_CLUSTER_CONFIG, DescribeClusterConfigRequest())
+        self._change_index = max(self._change_index, response.index)
+        return response
 
     # Records
 
@@ -492,6 +542,10 @@ class AdminCore:
 
     # Requests to coordinators
 
+    async def _ask_coordinator(self, api: Api[Any, T], request: Any) -> T:
+        """Sends a request that changes nothing to the active coordinator."""
+        return await self._bounded(self._metadata.call_coordinator(api, request, self._network.request_timeout))
+
     async def _change(self, api: Api[Any, ChangeT], request: Any) -> ChangeT:
         """Sends a change to the active coordinator, and waits until the live brokers have replayed it."""
         # An unreachable cluster fails here after `request.timeout.ms`, instead of after the longer time for a change.
@@ -664,6 +718,12 @@ def _format_schema(schema: pa.Schema | None) -> str:
     if schema is None:
         return "no schema"
     return "columns (" + ", ".join(f"{field.name}: {ColumnType(field)}" for field in schema) + ")"
+
+
+def _cluster_changes(config: Mapping[str, Any]) -> dict[str, str | None]:
+    if not isinstance(config, Mapping) or not config:
+        raise ConfigError("config must be a dict of settings. A value of None restores the default.")
+    return BrokerConfig.parse_changes(config)
 
 
 def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str | None]:

@@ -9,8 +9,6 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue.client.values.decoding import resolve
-from rayqueue.config.settings import to_text
-from rayqueue.config.topic import TopicConfig
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.schemas import data_fields, declared_type, deserialize_schema
 from rayqueue.net.addresses import format_address
@@ -190,29 +188,6 @@ class PartitionReassignment:
     adding: list[int]
     removing: list[int]
     isr: list[int]
-
-    def to_dict(self) -> dict[str, Any]:
-        """Returns a dict that can be serialized as JSON."""
-        return asdict(self)
-
-
-@dataclass(frozen=True)
-class ConfigEntry:
-    """The effective value of a topic setting.
-
-    Attributes:
-        name: The dotted name.
-        value: The value as a string.
-        is_default: Whether the setting has its built-in default.
-        source: Where the value was set: `"topic"`, `"cluster"` or `"default"`.
-        doc: The description of the setting.
-    """
-
-    name: str
-    value: str
-    is_default: bool
-    source: str
-    doc: str = field(default="", repr=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -564,22 +539,6 @@ def describe_partition(info: PartitionInfo, log: LogDescription | str) -> Partit
         segments=log.segments,
         path=log.path,
     )
-
-
-def describe_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
-    """Returns the effective settings of a topic, sorted by dotted name."""
-    entries = {}
-    for name, value in sorted(topic.configs.items()):
-        setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
-        if name in topic.overrides:
-            source = "topic"
-        # The default of `min.insync.replicas` depends on the replication factor.
-        elif setting is None or value == to_text(setting.default) or name == "min.insync.replicas":
-            source = "default"
-        else:
-            source = "cluster"
-        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc if setting else "")
-    return entries
 
 
 def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
@@ -55,6 +56,8 @@ from rayqueue.server.raft.messages import Voter
 PRODUCER_ID_BLOCK = 1_000
 # The maximum number of replica actors that a broker can register, regardless of its settings.
 ALLOWED_POOL_SIZE_MAX = 256
+# A broker's own process serves no records, so it can be absent for longer than a replica actor without harm.
+BROKER_SESSION_FACTOR = 3
 
 # --- Sessions ---
 
@@ -76,6 +79,12 @@ class SessionTimeouts:
     reconnect_ms: int = 100
     failover_ms: int = 300
 
+    @classmethod
+    def of(cls, config: BrokerConfig) -> SessionTimeouts:
+        """Returns the timeouts that follow from `broker.session.timeout.ms`."""
+        session_ms = config.broker_session_timeout_ms
+        return cls(broker_ms=BROKER_SESSION_FACTOR * session_ms, actor_ms=session_ms)
+
 
 class SessionManager:
     """Tracks the sessions, and the deadlines of the processes that have none.
@@ -85,14 +94,14 @@ class SessionManager:
 
     Args:
         state: The controller's state. This object maintains `state.sessions`.
-        timeouts: The session timeouts.
+        timeouts: The session timeouts. The attribute of this name can be replaced, which affects later deadlines.
         now_ms: The current monotonic time.
         idle_ms: The time since the last heartbeat of each incarnation, as far as it is known.
     """
 
     def __init__(self, state: ClusterState, timeouts: SessionTimeouts, now_ms: int, idle_ms: Mapping[str, int]) -> None:
         self._state = state
-        self._timeouts = timeouts
+        self.timeouts = timeouts
         self._deadlines: dict[ProcessKey, tuple[str, int]] = {}  # The incarnation and the time.
         self._grace_until_ms = now_ms
         self._refreshed_at: int | None = None
@@ -117,11 +126,11 @@ class SessionManager:
         del state.sessions[incarnation]
         for key, actor in state.replica_actors.items():
             if actor.incarnation == incarnation and key not in state.fenced_actors:
-                self._deadlines[key] = incarnation, max(now_ms + self._timeouts.reconnect_ms, self._grace_until_ms)
+                self._deadlines[key] = incarnation, max(now_ms + self.timeouts.reconnect_ms, self._grace_until_ms)
 
     def on_controller_paused(self, now_ms: int) -> None:
         """Extends all deadlines, because a pause of the controller closes the sessions of healthy processes."""
-        self._grace_until_ms = now_ms + self._timeouts.actor_ms
+        self._grace_until_ms = now_ms + self.timeouts.actor_ms
         for key, (incarnation, deadline_ms) in self._deadlines.items():
             self._deadlines[key] = incarnation, max(deadline_ms, self._grace_until_ms)
 
@@ -137,7 +146,7 @@ class SessionManager:
             if key in previous and previous[key][0] == incarnation:
                 self._deadlines[key] = previous[key]
             else:
-                timeout_ms = self._timeouts.broker_ms if key[1] == BROKER else self._timeouts.actor_ms
+                timeout_ms = self.timeouts.broker_ms if key[1] == BROKER else self.timeouts.actor_ms
                 self._deadlines[key] = incarnation, now_ms + timeout_ms
 
     def _disconnected(self) -> Iterator[tuple[ProcessKey, str]]:

@@ -25,7 +25,6 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -37,7 +36,7 @@ from rayqueue.errors import (
 from rayqueue.protocol import controller as messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
-from rayqueue.server.coordination import brokers, drains, partitions, recovery, topics
+from rayqueue.server.coordination import brokers, drains, partitions, recovery, settings, topics
 from rayqueue.server.coordination.metadata import (
     ActorKey,
     BrokerDrainRecord,
@@ -50,6 +49,7 @@ from rayqueue.server.coordination.metadata import (
     ReassignmentThrottleRecord,
     Record,
     ReplicaActorRecord,
+    SettingsRecord,
     describe_cluster,
     encode_record,
 )
@@ -186,9 +186,12 @@ def _with_image(handler: Callable[[MetadataImage, Any], ControllerResult]) -> _H
 COMMANDS: dict[type, _Handler] = {
     messages.CreateTopicsRequest: _with_context(topics.create_topics),
     messages.CreateGroupsTopic: _with_context(topics.create_groups_topic),
-    messages.CreatePartitionsRequest: _with_context(topics.create_partitions),
+    messages.CreatePartitionsRequest: _with_state(topics.create_partitions),
     messages.AlterConfigRequest: _with_context(topics.alter_config),
     messages.DeleteTopicsRequest: _with_state(topics.delete_topics),
+    messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
+    messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
+    settings.StartSettings: _with_state(settings.start_running_cluster),
     messages.AlterPartitionsRequest: _with_state(partitions.alter_partitions),
     messages.ResignRequest: _with_state(partitions.resign),
     messages.ReportLogEnds: _with_state(partitions.report_log_ends),
@@ -253,8 +256,9 @@ class Controller:
         self._context = context
         self._deferred: dict[int, _DeferredReply] = {}
         self._applied: dict[str, int] = {}  # The applied index of each replica actor, by incarnation.
-        self._sessions = brokers.SessionManager(self.state, context.timeouts, now_ms, idle_ms or {})
-        self._tasks = BackgroundTasks(self.state, context.config, now_ms)
+        timeouts = context.session_timeouts(self.state.config)
+        self._sessions = brokers.SessionManager(self.state, timeouts, now_ms, idle_ms or {})
+        self._tasks = BackgroundTasks(self.state, now_ms)
 
     @property
     def end(self) -> int:
@@ -264,6 +268,8 @@ class Controller:
     def step(self, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
         """Handles one event and returns the effects, which the caller must perform in order."""
         effects: list[Effect] = []
+        if self.state.cluster_id:
+            self._append(settings.settings_records(self.state, self._context.settings), effects)
         match event:
             case Call():
                 self._on_call(event, now_ms, wall_ms, effects)
@@ -343,7 +349,8 @@ class Controller:
                     f"The data directory belongs to cluster {cluster_id}, not {request.cluster_id}. Use another "
                     "data_dir."
                 )
-            return ControllerResult([] if cluster_id else [ClusterRecord(request.cluster_id, wall_ms)], Empty())
+            records: list[Record] = [] if cluster_id else [ClusterRecord(request.cluster_id, wall_ms)]
+            return ControllerResult(records + settings.settings_records(self.state, self._context.settings), Empty())
         if not cluster_id:
             raise BrokerNotAvailable("The cluster has not been created yet. Call rayqueue.start(), or retry.")
         if isinstance(request, MetadataRequest):
@@ -360,9 +367,16 @@ class Controller:
             if isinstance(record, PartitionRecord) and record.unclean_epoch == record.leader_epoch:
                 self._log_unclean_election(record, effects)
             self.image.replay(record)
+            if isinstance(record, SettingsRecord):
+                self._on_settings_changed(record, effects)
             batch.append(record)
         if batch:
             effects.append(Append(batch))
+
+    def _on_settings_changed(self, record: SettingsRecord, effects: list[Effect]) -> None:
+        self._sessions.timeouts = self._context.session_timeouts(self.state.config)
+        values = ", ".join(f"{name}={value}" for name, value in record.values.items()) or "the defaults"
+        effects.append(LogMessage(logging.INFO, f"Stored version {record.version} of the settings: {values}"))
 
     def _log_unclean_election(self, record: PartitionRecord, effects: list[Effect]) -> None:
         topic = self.state.topics_by_id[record.topic_id]
@@ -433,16 +447,24 @@ class BackgroundTasks:
     timers are kept here, and they restart after a controller failover.
     """
 
-    def __init__(self, state: ClusterState, config: BrokerConfig, now_ms: int) -> None:
+    def __init__(self, state: ClusterState, now_ms: int) -> None:
         self._state = state
-        self._imbalance_percentage = config.leader_imbalance_per_broker_percentage
-        self._rebalance_interval_ms = config.leader_imbalance_check_interval_seconds * 1000
-        self._rebalance_ms = now_ms + self._rebalance_interval_ms if config.auto_leader_rebalance_enable else None
+        self._rebalanced_ms = now_ms  # The time of the last step of a leader rebalance.
+        self._is_rebalancing = False
         self._unclean_deadlines: dict[tuple[bytes, int], int] = {}
         self._shutdown_deadlines: dict[tuple[int, str], int] = {}
         self._drains: list[BrokerDrainRecord] = []  # The drained brokers that still have replicas.
         self._drain_ms = now_ms
         self._polled_end = -1
+
+    @property
+    def _rebalance_ms(self) -> int | None:
+        """The time of the next step of a leader rebalance, or `None` if rebalancing is disabled."""
+        config = self._state.config
+        if not config.auto_leader_rebalance_enable:
+            return None
+        interval_ms = config.leader_imbalance_check_interval_seconds * 1000
+        return self._rebalanced_ms + (REBALANCE_STEP_MS if self._is_rebalancing else interval_ms)
 
     def next_deadline_ms(self) -> int | None:
         """Returns the time at which `poll` has work to do even if the state does not change."""
@@ -493,8 +515,7 @@ class BackgroundTasks:
             yield [ControlledShutdownRecord(broker[0], "")]
         if self._rebalance_ms is not None and now_ms >= self._rebalance_ms:
             elections = self._rebalance_leaders()
-            has_more = len(elections) == REBALANCE_STEP_LEADERS
-            self._rebalance_ms = now_ms + (REBALANCE_STEP_MS if has_more else self._rebalance_interval_ms)
+            self._rebalanced_ms, self._is_rebalancing = now_ms, len(elections) == REBALANCE_STEP_LEADERS
             if elections:
                 yield elections
 
@@ -521,10 +542,11 @@ class BackgroundTasks:
             preferred_count[preferred] += 1
             if partition.leader != preferred and not partition.target:
                 displaced.setdefault(preferred, []).append(partition)
+        percentage = self._state.config.leader_imbalance_per_broker_percentage
         elections: list[Record] = [
             record
             for broker_id, candidates in sorted(displaced.items())
-            if 100 * len(candidates) > self._imbalance_percentage * preferred_count[broker_id]
+            if 100 * len(candidates) > percentage * preferred_count[broker_id]
             for partition in candidates
             if (record := partitions.elect_preferred(self._state, partition))
         ]

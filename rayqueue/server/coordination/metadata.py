@@ -16,10 +16,11 @@ from typing import Any
 
 import msgspec
 
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
-from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
+from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.protocol.controller import (
     BrokerInfo,
     DrainReason,
@@ -27,6 +28,7 @@ from rayqueue.protocol.controller import (
     MetadataRequest,
     MetadataResponse,
     PartitionInfo,
+    TokenSource,
     TopicInfo,
 )
 from rayqueue.server.raft.messages import Voter
@@ -47,6 +49,7 @@ CONSOLE: ProcessKey = (0, -4)
 
 _SUPERSEDED_MAX = 16
 _BUILT_IN_CONFIGS = {name: to_text(setting.default) for name, setting in TopicConfig.settings().items()}
+_DEFAULT_CONFIG = BrokerConfig.parse()
 
 # --- Records ---
 
@@ -328,6 +331,43 @@ class ConsoleRecord(_Record, frozen=True, tag=20):
     port: int
 
 
+class SettingsRecord(_Record, frozen=True, tag=21):
+    """Replaces all settings of the cluster. See `coordination.settings`.
+
+    Attributes:
+        version: Increases with every change. Version 0 means that the log has no settings yet.
+        values: The broker settings and topic defaults that have been set, as text by dotted name, without secrets.
+        token: Whether clients need a token, and where it comes from.
+        node_selector: The Ray labels of the nodes for brokers. If it is empty, the stable nodes are used.
+        has_broker_count: Whether a start has chosen the number of brokers.
+    """
+
+    version: int = 0
+    values: dict[str, str] = {}
+    token: TokenSource = TokenSource.NONE
+    node_selector: dict[str, str] = {}
+    has_broker_count: bool = False
+
+    @property
+    def on_every_node(self) -> bool:
+        """Whether every node that matches the selector gets a broker, including nodes that join later."""
+        return bool(self.node_selector) and not self.has_broker_count
+
+    def config(self) -> BrokerConfig:
+        """Parses the values and adds the defaults.
+
+        Raises:
+            UnsupportedVersion: This release does not accept one of the values.
+        """
+        try:
+            return BrokerConfig.parse(self.values)
+        except ConfigError as error:
+            raise UnsupportedVersion(
+                f"This release of rayqueue does not support the cluster's stored settings ({error}). Upgrade rayqueue "
+                "on this node to the release that wrote them."
+            ) from error
+
+
 Record = (
     ClusterRecord
     | BrokerRecord
@@ -349,6 +389,7 @@ Record = (
     | UnregisterCoordinatorRecord
     | LoweredMinIsrRecord
     | ConsoleRecord
+    | SettingsRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -424,6 +465,11 @@ class Topic(msgspec.Struct):
         """The smallest replication factor of any partition."""
         return min(self.factors, default=0)
 
+    @property
+    def has_keys(self) -> bool:
+        """Whether its records can have keys."""
+        return bool(self.key_column) or not self.typed
+
 
 def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str], replicas: int) -> dict[str, str]:
     """Returns all settings of a topic as text: its overrides, then the cluster's defaults, then the built-in ones.
@@ -443,10 +489,9 @@ def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str],
 class ClusterState:
     """The result of replaying the metadata log.
 
-    Args:
-        topic_defaults: The cluster's default topic settings.
-
     Attributes:
+        settings: The cluster's stored settings.
+        config: The parsed form of `settings`. It can include changes that wait for a restart.
         sessions: The number of open sessions of each incarnation that has any. This is the only attribute that is not
             derived from the log. The active controller maintains it for elections, and it is empty everywhere else.
         fenced_brokers: The ids of the brokers whose session has expired.
@@ -465,8 +510,9 @@ class ClusterState:
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
     """
 
-    def __init__(self, topic_defaults: Mapping[str, str] | None = None) -> None:
-        self.topic_defaults = dict(topic_defaults or {})
+    def __init__(self) -> None:
+        self.settings = SettingsRecord()
+        self.config = _DEFAULT_CONFIG
         self.sessions: Counter[str] = Counter()
         self.cluster_id = ""
         self.created_ms = 0
@@ -507,6 +553,8 @@ class ClusterState:
                         f"The metadata log has two cluster ids, {self.cluster_id} and {record.cluster_id}."
                     )
                 self.cluster_id, self.created_ms = record.cluster_id, record.created_ms
+            case SettingsRecord():
+                self.settings, self.config = record, record.config()
             case CoordinatorRecord():
                 self.coordinators[record.coordinator_id] = record
             case RetireCoordinatorRecord():
@@ -636,6 +684,7 @@ class ClusterState:
     def snapshot_records(self) -> list[Record]:
         """Returns a minimal list of records whose replay gives this state."""
         records: list[Record] = [ClusterRecord(self.cluster_id, self.created_ms)] if self.cluster_id else []
+        records += [self.settings] if self.settings.version else []
         records += self.coordinators.values()
         records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]
         records += self.brokers.values()
@@ -661,6 +710,11 @@ class ClusterState:
         return records
 
     # --- Queries ---
+
+    @property
+    def topic_defaults(self) -> dict[str, str]:
+        """The topic settings that have been set for the whole cluster, as text by dotted name."""
+        return self.config.topic_defaults
 
     def configs(self, topic: Topic) -> dict[str, str]:
         """Returns all effective settings of a topic, as text by dotted name."""
@@ -828,16 +882,14 @@ class MetadataImage:
     Every coordinator has an image of the committed log. The controller has a second image that also includes its
     uncommitted records, so that each request sees the effects of the previous one.
 
-    The arguments are those of `ClusterState`.
-
     Attributes:
         state: The cluster state.
         end: The number of records replayed, which is the index of the next record.
         registered: For each process, the value of `end` immediately after its registration.
     """
 
-    def __init__(self, topic_defaults: Mapping[str, str] | None = None) -> None:
-        self.state = ClusterState(topic_defaults)
+    def __init__(self) -> None:
+        self.state = ClusterState()
         self.end = 0
         self.registered: dict[ProcessKey, int] = {}
         self._superseded: dict[ProcessKey, deque[str]] = {}
@@ -894,9 +946,9 @@ class MetadataImage:
         return _encode(_ImageSnapshot(self.end, self.records() if records is None else records, superseded, registered))
 
     @classmethod
-    def load(cls, data: bytes, topic_defaults: Mapping[str, str] | None = None) -> MetadataImage:
+    def load(cls, data: bytes) -> MetadataImage:
         """Decodes a snapshot. Empty `data` gives an empty image. Raises the same errors as `decode_record`."""
-        image = cls(topic_defaults)
+        image = cls()
         if not data:
             return image
         snapshot: _ImageSnapshot = _decode(_snapshot_decoder, data, "snapshot")

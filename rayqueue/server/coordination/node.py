@@ -125,7 +125,7 @@ class CoordinatorNode:
         idle_ms: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
         self.raft = raft
-        self.image = MetadataImage(context.config.topic_defaults)
+        self.image = MetadataImage()
         self.controller: Controller | None = None
         self.problem: RayQueueError | None = None
         self._context = context
@@ -251,7 +251,7 @@ class CoordinatorNode:
             case raft.Apply():
                 self._apply(effect.entries)
             case raft.Restore():
-                self.image = MetadataImage.load(effect.snapshot.data, self._context.config.topic_defaults)
+                self.image = MetadataImage.load(effect.snapshot.data)
                 self._effects.append(SnapshotLoaded(self.image.records(), self.image.end))
             case raft.TakeSnapshot():
                 records = self.image.records()
@@ -286,7 +286,7 @@ class CoordinatorNode:
                 )
 
     def _activate(self, epoch: int) -> None:
-        image = MetadataImage.load(self.image.dump(), self._context.config.topic_defaults)
+        image = MetadataImage.load(self.image.dump())
         self.controller = Controller(self._context, image, epoch, self._address, self._now_ms, self._idle_ms())
         self._controller_changed = True
         self._effects.append(Activated(epoch, image.end))

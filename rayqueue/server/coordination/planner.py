@@ -256,7 +256,7 @@ class Planner:
     Args:
         selector: The node selector, which can be empty.
         on_every_node: Whether every eligible node gets a broker, including nodes that join later.
-        replacement_timeout_ms: The value of `broker.replacement.timeout.ms`.
+        replacement_timeout_ms: The value of `broker.replacement.timeout.ms`. The caller may change the attribute.
 
     Attributes:
         brokers: The node of each broker that should be running.
@@ -270,7 +270,7 @@ class Planner:
         self.coordinators: dict[int, Node] = {}
         self._selector = selector
         self._on_every_node = on_every_node
-        self._replacement_timeout_ms = replacement_timeout_ms
+        self.replacement_timeout_ms = replacement_timeout_ms
         self._nodes: dict[str, Node] = {}
         self._now_ms = 0
         self._added_ms: dict[int, int] = {}  # The time at which each new broker was added, until it is serving.
@@ -401,7 +401,7 @@ class Planner:
         if current in (DrainReason.REMOVAL, DrainReason.NODE_LOSS):
             return current
         since_ms = self._offline_since_ms.get(number)
-        if since_ms is not None and 0 <= self._replacement_timeout_ms <= self._now_ms - since_ms:
+        if since_ms is not None and 0 <= self.replacement_timeout_ms <= self._now_ms - since_ms:
             return DrainReason.NODE_LOSS
         return DrainReason.NODE_DRAIN if self._is_draining(self._view.brokers[number].node_id) else current
 

@@ -66,6 +66,15 @@ class QuorumRecovery:
     degraded_topics: list[str]
 
 
+def replay_log(log: RaftLog) -> MetadataImage:
+    """Returns the image of a stored log, including its uncommitted entries. Raises the same errors as `recover`."""
+    image = MetadataImage.load(log.snapshot.data)
+    for entry in log.between(log.snapshot.index + 1, log.end):
+        for data in split_batch(entry.payload) if entry.kind == RECORDS else ():
+            image.replay(decode_record(data))
+    return image
+
+
 def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tuple[Snapshot, QuorumRecovery]:
     """Returns a snapshot that replaces the survivor's log and makes it the only voter, and the consequences.
 
@@ -79,10 +88,7 @@ def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tup
         UnsupportedVersion: A newer release wrote the log.
     """
     log = RaftLog(stored)
-    image = MetadataImage.load(log.snapshot.data)
-    for entry in log.between(log.snapshot.index + 1, log.end):
-        for data in split_batch(entry.payload) if entry.kind == RECORDS else ():
-            image.replay(decode_record(data))
+    image = replay_log(log)
     state = image.state
     lost_brokers = [broker.broker_id for broker in state.brokers_in_use() if broker.broker_id not in brokers]
     offline = [partition_name(state, one) for _, one in state.partitions() if not _survivors(one, brokers)]

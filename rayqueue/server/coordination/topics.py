@@ -6,7 +6,7 @@ Requests come from clients, so every field is validated. An error affects only i
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -47,12 +47,13 @@ from rayqueue.server.coordination.metadata import (
     PartitionRecord,
     Record,
     RemoveTopicRecord,
+    SettingsRecord,
     Topic,
     TopicRecord,
     effective_configs,
 )
 from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
-from rayqueue.server.coordination.placement import PORT_MAX, ReplicaPlacer
+from rayqueue.server.coordination.placement import ReplicaPlacer
 
 TOPIC_ID_BYTES = 16
 # The offsets topic ignores the cluster's topic defaults. It is always read in full, so it is compacted. Its segments
@@ -102,16 +103,16 @@ class ControllerContext:
     """The controller's inputs other than the metadata log.
 
     Attributes:
-        config: The cluster's settings.
+        settings: The settings with which this coordinator was started. See `coordination.settings`.
         schemas: The Arrow operations.
         new_topic_id: Returns 16 random bytes.
-        timeouts: The session timeouts.
+        session_timeouts: Returns the session timeouts for the cluster's current settings.
     """
 
-    config: BrokerConfig
+    settings: SettingsRecord
     schemas: Schemas
     new_topic_id: Callable[[], bytes]
-    timeouts: SessionTimeouts = field(default_factory=SessionTimeouts)
+    session_timeouts: Callable[[BrokerConfig], SessionTimeouts] = SessionTimeouts.of
 
 
 # --- Handlers ---
@@ -141,7 +142,7 @@ def create_groups_topic(
     """Creates the offsets topic unless it exists. The response waits until its leaders are serving."""
     if topic := state.topics.get(GROUPS_TOPIC):
         return _unchanged(state, topic, request.timeout_ms)
-    config = context.config
+    config = state.config
     factor = config.offsets_topic_replication_factor or -1
     max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
     settings = {**GROUPS_TOPIC_SETTINGS, "max.message.bytes": str(max_message_bytes)}
@@ -191,8 +192,8 @@ class TopicCreator:
             raise InvalidTopic(
                 f"The id of topic {spec.name!r} must be {TOPIC_ID_BYTES} bytes that no other topic uses."
             )
-        config, schemas = self._context.config, self._context.schemas
-        count, factor = topic_size(self._state, config, spec)
+        config, schemas = self._state.config, self._context.schemas
+        count, factor = topic_size(self._state, spec)
         _check_new_partitions(count, self._partition_count, config.max_partitions)
         if not spec.assignments:
             self._placer.check(factor)
@@ -207,6 +208,7 @@ class TopicCreator:
         self._schema_bytes += len(spec.schema)
         schema, typed = schemas.log_schema(spec.schema), bool(spec.schema)
         _check_keys(schemas.columns(schema), typed, spec.key_column, configs)
+        check_effective_settings(overrides, config.topic_defaults, has_keys=bool(spec.key_column) or not typed)
 
         topic_id = spec.topic_id or self._context.new_topic_id()
         partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
@@ -219,10 +221,11 @@ class TopicCreator:
         self._partition_count += count
 
 
-def topic_size(state: ClusterState, config: BrokerConfig, spec: TopicSpec) -> tuple[int, int]:
+def topic_size(state: ClusterState, spec: TopicSpec) -> tuple[int, int]:
     """Returns the number of partitions and the replication factor of a new topic, with the defaults applied."""
     if spec.assignments:
         return len(spec.assignments), len(spec.assignments[0].replicas)
+    config = state.config
     count = config.num_partitions if spec.partitions == -1 else spec.partitions
     if spec.replication_factor != -1:
         return count, spec.replication_factor
@@ -250,9 +253,7 @@ def _new_partitions(
     return records
 
 
-def create_partitions(
-    state: ClusterState, request: CreatePartitionsRequest, context: ControllerContext
-) -> ControllerResult:
+def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> ControllerResult:
     """Increases the number of partitions of a topic. The current number is accepted, so that a retry succeeds."""
     try:
         topic = _find_topic(state, request.name)
@@ -266,7 +267,7 @@ def create_partitions(
                 f"Topic {topic.name!r} has {current} partitions. The new total must be greater than that, not "
                 f"{request.partitions}."
             )
-        _check_new_partitions(request.partitions - current, state.partition_count, context.config.max_partitions)
+        _check_new_partitions(request.partitions - current, state.partition_count, state.config.max_partitions)
         numbers = range(current, request.partitions)
         placer = ReplicaPlacer(state)
         records = _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, request.assignments)
@@ -316,11 +317,12 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
                 f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
             )
         merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
-        overrides = normalize_overrides(merged, context.config.socket_request_max_bytes)
-        configs = {**context.config.topic_defaults, **overrides}
+        overrides = normalize_overrides(merged, state.config.socket_request_max_bytes)
+        configs = {**state.topic_defaults, **overrides}
         if MIN_INSYNC_REPLICAS in changes:
             check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
         _check_keys(context.schemas.columns(topic.schema), topic.typed, topic.key_column, configs)
+        check_effective_settings(overrides, state.topic_defaults, topic.has_keys)
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:
@@ -419,19 +421,6 @@ def _leader_actors(
 # --- Validation ---
 
 
-def check_cluster_config(config: BrokerConfig) -> None:
-    """Raises `ConfigError` if the cluster's settings contradict each other."""
-    normalize_overrides(config.topic_defaults, config.socket_request_max_bytes)
-    if config.topic_defaults.get("partition.by"):
-        raise ConfigError("partition.by cannot be set for the whole cluster. Set it on the topic.")
-    factor = config.default_replication_factor or DEFAULT_REPLICAS_MAX
-    check_min_insync(config.topic_defaults.get(MIN_INSYNC_REPLICAS), factor, "the cluster (default.replication.factor)")
-    if config.port > PORT_MAX:
-        raise ConfigError(
-            f"port must be at most {PORT_MAX}, not {config.port}, because the other processes use the ports above it."
-        )
-
-
 def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dict[str, str]:
     """Validates topic settings, and returns them with dotted names and canonical values.
 
@@ -443,7 +432,7 @@ def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dic
     if int(overrides.get("max.message.bytes", 0)) > max_request_bytes:
         raise ConfigError(
             f"max.message.bytes={overrides['max.message.bytes']} exceeds the brokers' "
-            f"socket.request.max.bytes={max_request_bytes}. Lower it, or restart the cluster with a higher limit."
+            f"socket.request.max.bytes={max_request_bytes}. The limit of the topic must not be the higher one."
         )
     return overrides
 
@@ -458,7 +447,7 @@ def _check_new_partitions(count: int, cluster_count: int, limit: int) -> None:
 
 
 def _check_keys(columns: Mapping[str, bool], typed: bool, key_column: str, configs: Mapping[str, str]) -> None:
-    """Checks that the columns which route records can be hashed, and that a compacted topic has keys."""
+    """Checks that the columns which route records can be hashed."""
     for setting, column, error in (
         ("key_column", key_column, SchemaMismatch),
         ("partition.by", configs.get("partition.by", ""), ConfigError),
@@ -471,9 +460,13 @@ def _check_keys(columns: Mapping[str, bool], typed: bool, key_column: str, confi
             raise error(f"{setting} {column!r} is not a column of the topic. The columns are {', '.join(columns)}.")
         if not columns[column]:
             raise error(f"{setting} {column!r} cannot be hashed. Use a column of strings, bytes or integers.")
-    policy = configs.get("cleanup.policy", "")
-    if typed and not key_column and "compact" in policy:
+
+
+def check_effective_settings(overrides: Mapping[str, str], defaults: Mapping[str, str], has_keys: bool) -> None:
+    """Raises `ConfigError` if a topic's overrides contradict the cluster's defaults, or compaction would lack keys."""
+    config = TopicConfig.parse(effective_configs(overrides, defaults, replicas=1))
+    if config.compacted and not has_keys:
         raise ConfigError(
-            f"cleanup.policy={policy} requires record keys, but this typed topic has no key column. Create it with "
-            "key_column, or use cleanup.policy=delete."
+            f"cleanup.policy={config.cleanup_policy} requires record keys, but this typed topic has no key column. "
+            "Create it with key_column, or use cleanup.policy=delete."
         )

@@ -240,7 +240,7 @@ class ClassicGroup:
         if not previous_id and len(others) >= self._shard.max_group_size:
             raise GroupMaxSizeReached(
                 f"Group {self.group_id!r} has reached group.max.size={self._shard.max_group_size}. Close a member, or "
-                "restart the cluster with a higher limit."
+                "raise the limit with 'rayqueue config set'."
             )
         if _metadata_bytes([request, *others]) > MAX_GROUP_METADATA_BYTES:
             raise GroupMaxSizeReached(

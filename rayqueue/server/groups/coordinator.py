@@ -181,6 +181,13 @@ class TopicsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class ConfigChanged:
+    """The cluster's settings have changed. Timers that are already running keep their deadlines."""
+
+    config: GroupCoordinatorConfig
+
+
+@dataclass(frozen=True, slots=True)
 class StreamOpened:
     """A member is about to send its first heartbeat on a connection.
 
@@ -228,7 +235,19 @@ class Tick:
     """The time of `next_deadline_ms` has been reached."""
 
 
-Event = Elected | Replay | Loaded | Unload | TopicsChanged | StreamOpened | StreamClosed | Request | Committed | Tick
+Event = (
+    Elected
+    | Replay
+    | Loaded
+    | Unload
+    | TopicsChanged
+    | ConfigChanged
+    | StreamOpened
+    | StreamClosed
+    | Request
+    | Committed
+    | Tick
+)
 
 # Effects
 
@@ -425,6 +444,8 @@ class GroupCoordinatorShard:
                 self._stream_closed((event.group_id, event.member_id), event.stream)
             case TopicsChanged():
                 self._update_topics(event.topics)
+            case ConfigChanged():
+                self._config = event.config
             case Elected():
                 self._unload()
                 self.epoch = event.epoch

@@ -12,11 +12,12 @@ import itertools
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
 from rayqueue.config.settings import Setting, to_text
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -73,6 +74,7 @@ class Source(enum.IntEnum):
     """The origin of a setting's value."""
 
     TOPIC = 1
+    DYNAMIC_DEFAULT_BROKER = 3
     STATIC_BROKER = 4
     DEFAULT = 5
 
@@ -168,8 +170,8 @@ class AdminApis:
         server.register(apis.DESCRIBE_TOPIC_PARTITIONS, self._describe_topic_partitions)
         server.register(apis.LIST_CONFIG_RESOURCES, self._list_config_resources)
         server.register(apis.DESCRIBE_CONFIGS, self._describe_configs)
-        server.register(apis.ALTER_CONFIGS, lambda request: self._alter_configs(request, _replaced_settings))
-        server.register(apis.INCREMENTAL_ALTER_CONFIGS, lambda request: self._alter_configs(request, _changed_settings))
+        server.register(apis.ALTER_CONFIGS, partial(self._alter_configs, is_incremental=False))
+        server.register(apis.INCREMENTAL_ALTER_CONFIGS, partial(self._alter_configs, is_incremental=True))
         server.register(apis.ELECT_LEADERS, self._elect_leaders)
         server.register(apis.ALTER_PARTITION_REASSIGNMENTS, self._alter_reassignments)
         server.register(apis.LIST_PARTITION_REASSIGNMENTS, self._list_reassignments)
@@ -200,7 +202,7 @@ class AdminApis:
 
     def _describe_new_topic(self, spec: rpc.TopicSpec, validate_only: bool) -> Message:
         state = self._loader.state
-        count, factor = topic_size(state, self._config, spec)
+        count, factor = topic_size(state, spec)
         return {
             "topic_id": NO_TOPIC_ID if validate_only else spec.topic_id,
             "num_partitions": count,
@@ -319,8 +321,8 @@ class AdminApis:
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
         if kind != Resource.BROKER:
             raise ProtocolError(f"Only topics and brokers have settings, not resources of type {kind}.")
-        if not name:  # This stands for the dynamic defaults of all brokers, and there are none.
-            return []
+        if not name:  # This stands for the dynamic defaults of all brokers.
+            return [one for one in _cluster_settings(state) if one["config_source"] == Source.DYNAMIC_DEFAULT_BROKER]
         actor = next((actor for key, actor in state.replica_actors.items() if str(node_id(*key)) == name), None)
         if actor is None:
             raise ProtocolError(f"The cluster has no node with the id {name!r}.")
@@ -331,30 +333,29 @@ class AdminApis:
             "node.id": name,
         }
         entries = [_entry(key, ValueType.STRING, {Source.STATIC_BROKER: value}) for key, value in identity.items()]
-        entries += [_broker_setting(self._config, setting) for setting in BrokerConfig.settings().values()]
-        entries += _topic_settings(
-            state, {}, topic_size(state, self._config, rpc.TopicSpec("", -1, -1, {}, b"", ""))[1]
-        )
-        return [{**entry, "read_only": True} for entry in entries]
+        return [{**entry, "read_only": True} for entry in entries] + _cluster_settings(state)
 
-    async def _alter_configs(
-        self, request: KafkaRequest, to_changes: Callable[[ClusterState, Topic, list[Message]], dict[str, str | None]]
-    ) -> Message:
-        calls = ControllerCalls(self._server, request)
+    async def _alter_configs(self, request: KafkaRequest, is_incremental: bool) -> Message:
+        """Handles AlterConfigs and IncrementalAlterConfigs. A change for any broker applies to the whole cluster."""
+        calls, validate_only = ControllerCalls(self._server, request), request.body["validate_only"]
 
         async def alter(resource: Message) -> Message:
-            kind, name = _resource_key(resource)
-            # Brokers have no dynamic settings to delete, but `kafka-reassign-partitions` always deletes its throttles.
-            if kind == Resource.BROKER and all(
-                one.get("config_operation") == Operation.DELETE for one in resource["configs"]
-            ):
-                return {}
-            if kind != Resource.TOPIC:
-                raise ProtocolError("Only topic settings can be changed. Pass broker settings to `rayqueue start`.")
+            (kind, name), entries = _resource_key(resource), _without_repeats(resource["configs"])
             state = await calls.current_state()
-            changes = to_changes(state, _find_topic(state, name), _without_repeats(resource["configs"]))
-            native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, request.body["validate_only"])
-            return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
+            if kind == Resource.TOPIC:
+                topic = _find_topic(state, name)
+                # AlterConfigs removes all overrides that the request lacks.
+                changes = {} if is_incremental else dict.fromkeys(topic.overrides)
+                changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic))
+                native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, validate_only)
+                return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
+            self._settings_of(kind, name)  # Raises an error if the resource does not exist.
+            # In Kafka, AlterConfigs keeps the static settings of a broker. Here, it keeps all that the request lacks.
+            defaults = effective_configs({}, state.topic_defaults, 1)
+            if changes := _changed_settings(entries, BrokerConfig.find_any, defaults):
+                cluster_request = rpc.AlterClusterConfigRequest(changes, calls.wait_ms, validate_only)
+                await calls.call(rpc.ALTER_CLUSTER_CONFIG, cluster_request)
+            return {}
 
         results = await _apply_each(request.body["resources"], _resource_key, alter)
         _count_failures(
@@ -540,29 +541,27 @@ def _value_of(entry: Message) -> str:
     return entry["value"]
 
 
-def _replaced_settings(state: ClusterState, topic: Topic, entries: list[Message]) -> dict[str, str | None]:
-    """Returns the changes for AlterConfigs, which removes all overrides that the request lacks."""
-    return dict.fromkeys(topic.overrides) | {entry["name"]: entry["value"] for entry in entries}
-
-
-def _changed_settings(state: ClusterState, topic: Topic, entries: list[Message]) -> dict[str, str | None]:
-    """Returns the changes for IncrementalAlterConfigs."""
+def _changed_settings(
+    entries: list[Message], find: Callable[[str], Setting | None], current: Mapping[str, str]
+) -> dict[str, str | None]:
+    """Converts the entries of a request to new values. `current` has the values that list operations start from."""
     changes: dict[str, str | None] = {}
     for entry in entries:
-        name, operation = entry["name"], entry["config_operation"]
+        name, declared = entry["name"], find(entry["name"])
+        operation = entry.get("config_operation", Operation.DELETE if entry["value"] is None else Operation.SET)
         if operation == Operation.SET:
             changes[name] = _value_of(entry)
         elif operation == Operation.DELETE:
-            if TopicConfig.find(name):  # A setting that rayqueue lacks is never set.
+            if declared is not None:  # A setting that rayqueue lacks is never set.
                 changes[name] = None
         elif operation not in (Operation.APPEND, Operation.SUBTRACT):
             raise ProtocolError(f"The operation {operation} for the setting {name!r} is unknown.")
-        elif name not in _LIST_SETTINGS:
+        elif declared is None or declared.name not in _LIST_SETTINGS:
             raise ConfigError(f"Cannot append to or subtract from the setting {name!r}, which is not a list.")
         else:
-            current = set(state.configs(topic)[name].split(","))
+            items = set(current[declared.name].split(","))
             given = {item.strip() for item in _value_of(entry).split(",")}
-            changes[name] = ",".join(sorted(current | given if operation == Operation.APPEND else current - given))
+            changes[name] = ",".join(sorted(items | given if operation == Operation.APPEND else items - given))
     return changes
 
 
@@ -590,7 +589,7 @@ def _value_type(name: str, value: Any) -> ValueType:
 
 def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: int) -> list[Message]:
     built_in = effective_configs({}, {}, factor)
-    sources = {Source.TOPIC: overrides, Source.STATIC_BROKER: state.topic_defaults, Source.DEFAULT: built_in}
+    sources = {Source.TOPIC: overrides, Source.DYNAMIC_DEFAULT_BROKER: state.topic_defaults, Source.DEFAULT: built_in}
     effective, entries = effective_configs(overrides, state.topic_defaults, factor), []
     for name, setting in TopicConfig.settings().items():
         values = {source: _kafka_value(name, given[name]) for source, given in sources.items() if name in given}
@@ -603,12 +602,22 @@ def _kafka_value(name: str, value: str) -> str:
     return "uncompressed" if (name, value) == ("compression.type", "none") else value
 
 
-def _broker_setting(config: BrokerConfig, setting: Setting) -> Message:
-    # The paths of the TLS files are hidden too, because native clients cannot read them.
-    if setting.secret or setting.name.startswith("ssl."):
-        return _entry(setting.name, ValueType.PASSWORD, {Source.STATIC_BROKER: None}, setting.doc)
-    value = getattr(config, setting.attribute)
-    values = {Source.STATIC_BROKER: value} if value != setting.default else {}
-    values[Source.DEFAULT] = setting.default
-    texts = {source: None if one is None else to_text(one) for source, one in values.items()}
-    return _entry(setting.name, _value_type(setting.name, value), texts, setting.doc)
+def _cluster_settings(state: ClusterState) -> list[Message]:
+    """Describes the broker settings and the topic defaults. A default also appears under its name in Kafka."""
+    factor = topic_size(state, rpc.TopicSpec("", -1, -1, {}, b"", ""))[1]
+    defaults = {entry["name"]: entry for entry in _topic_settings(state, {}, factor)}
+    renamed = [defaults[name] | {"name": kafka_name} for kafka_name, name in KAFKA_TOPIC_DEFAULTS.items()]
+    own = [_broker_setting(state, setting) for setting in BrokerConfig.settings().values()]
+    return [*own, *defaults.values(), *renamed]
+
+
+def _broker_setting(state: ClusterState, setting: Setting) -> Message:
+    if setting.secret:
+        return _entry(setting.name, ValueType.PASSWORD, {Source.STATIC_BROKER: None}, setting.doc) | {"read_only": True}
+    values: dict[Source, str | None] = {}
+    if setting.name in state.settings.values:
+        values[Source.DYNAMIC_DEFAULT_BROKER] = state.settings.values[setting.name]
+    values[Source.DEFAULT] = None if setting.default is None else to_text(setting.default)
+    return _entry(
+        setting.name, _value_type(setting.name, getattr(state.config, setting.attribute)), values, setting.doc
+    )

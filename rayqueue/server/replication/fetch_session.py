@@ -131,7 +131,6 @@ class FetchSession(Generic[S]):
         self._connection = connection
         self._correlation_id = correlation_id
         self._response_type = response_type
-        self._max_bytes = self.context.config.fetch_max_bytes
         self.credit = 0
         self._final_parts: list[Any] = []
         self._behind: dict[Subscription, None] = {}  # They wait for credit or for their turn to read from disk.
@@ -187,8 +186,8 @@ class FetchSession(Generic[S]):
         data_parts: list[Any] = []
         other_parts: list[Any] = []
         buffers: list[Buffer] = []
-        size = 0
-        while self.ready and size < self._max_bytes and len(data_parts) + len(other_parts) < MAX_PARTS_PER_RESPONSE:
+        size, max_bytes = 0, self.context.config.fetch_max_bytes
+        while self.ready and size < max_bytes and len(data_parts) + len(other_parts) < MAX_PARTS_PER_RESPONSE:
             subscription = next(iter(self.ready))
             del self.ready[subscription]
             if not subscription.active:
@@ -205,7 +204,7 @@ class FetchSession(Generic[S]):
                 size += batches.decompressed_size
                 data_parts.append(subscription.part(batches))
                 buffers.append(batches.data)
-                if size >= self._max_bytes:
+                if size >= max_bytes:
                     self.ready[subscription] = None
                     break
             if len(data_parts) == parts_before and (part := subscription.part(None)) is not None:
@@ -246,7 +245,7 @@ class FetchSession(Generic[S]):
             return None
         batches = subscription.partition.recent_batches.get(subscription.offset)
         if batches is not None and batches.next_offset <= limit and self.credit > 0:
-            fits = batches.decompressed_size <= min(self.credit, self._max_bytes)
+            fits = batches.decompressed_size <= min(self.credit, self.context.config.fetch_max_bytes)
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
             is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
             lacks_memory = is_large and self._connection.charges.account.responses_are_full
@@ -265,7 +264,9 @@ class FetchSession(Generic[S]):
             self._charged_bytes = self._max_bytes
             self._connection.charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
-        max_bytes = min(self.credit, self._max_bytes, throttle.available() if throttle else self._max_bytes)
+        max_bytes = min(self.credit, self.context.config.fetch_max_bytes)
+        if throttle is not None:
+            max_bytes = min(max_bytes, throttle.available())
         try:
             if subscription.active and max_bytes > 0:
                 batches = await subscription.read(max_bytes)

@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RecordTooLarge, SchemaMismatch
 from rayqueue.format import ipc, small_batches
@@ -64,12 +65,12 @@ class LogValidator:
     Args:
         schema: The topic's log schema.
         key_column: The name of the key column, or "" if the topic has none.
-        max_batch_bytes: The maximum size of a batch after decompression.
+        broker_config: Provides `socket.request.max.bytes`, the maximum size of a batch after decompression.
     """
 
-    def __init__(self, schema: pa.Schema, key_column: str, max_batch_bytes: int) -> None:
+    def __init__(self, schema: pa.Schema, key_column: str, broker_config: BrokerConfig) -> None:
         self._schema = schema
-        self._max_batch_bytes = max_batch_bytes
+        self._broker_config = broker_config
         self._layout = _count_nodes_and_buffers(schema.types)
         self._key = schema.get_field_index(key_column)
         self._required = [index for index, field in enumerate(schema) if not field.nullable]
@@ -101,7 +102,11 @@ class LogValidator:
 
         size = len(body)
         small = None
-        if self._has_default_schema and size <= config.max_message_bytes and size <= self._max_batch_bytes:
+        if (
+            self._has_default_schema
+            and size <= config.max_message_bytes
+            and size <= self._broker_config.socket_request_max_bytes
+        ):
             small = small_batches.check_message(metadata, body)
         if small is not None:
             template, null_keys, timestamps = small
@@ -170,10 +175,10 @@ class LogValidator:
             raise CorruptRecord("The buffers of the batch overlap or are outside its body.")
         if message.codec != "none":
             size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
-        if size > self._max_batch_bytes:
+        if size > self._broker_config.socket_request_max_bytes:
             raise RecordTooLarge(
                 f"The batch has {size} bytes after decompression, which exceeds socket.request.max.bytes "
-                f"({self._max_batch_bytes})."
+                f"({self._broker_config.socket_request_max_bytes})."
             )
         nodes = memoryview(message.nodes).cast("q")
         if min(nodes, default=0) < 0:

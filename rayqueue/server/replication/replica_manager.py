@@ -42,6 +42,7 @@ from rayqueue.server.coordination.metadata import (
     Record,
     RemoveTopicRecord,
     ReplicaActorRecord,
+    SettingsRecord,
     Topic,
 )
 from rayqueue.server.replication.context import ReplicaContext, TokenBucket
@@ -276,7 +277,8 @@ class ReplicaManager:
             return
         self._update_throttle(state.reassignment_throttle)
         configs: dict[bytes, TopicConfig] = {}
-        for key in self._all_keys(state) if is_snapshot or not self._started else self._changed_keys(state, records):
+        affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
+        for key in self._all_keys(state) if affects_all else self._changed_keys(state, records):
             topic = state.topics_by_id.get(key[0])
             record = topic.partitions[key[1]] if topic is not None else None
             if topic is None or record is None:
@@ -356,9 +358,7 @@ class ReplicaManager:
         if topic.topic_id not in self._topics:
             schema = deserialize_schema(topic.schema)
             columns = key_columns(schema, topic.typed, topic.key_column)
-            validator = LogValidator(
-                schema, columns.key if columns else "", self.context.config.socket_request_max_bytes
-            )
+            validator = LogValidator(schema, columns.key if columns else "", self.context.config)
             self._topics[topic.topic_id] = TopicMetadata(topic.name, topic.topic_id, schema, columns, validator)
         return self._topics[topic.topic_id]
 
@@ -445,6 +445,7 @@ class ReplicaManager:
 
     async def _clean_logs(self, partitions: list[Partition]) -> None:
         context = self.context
+        self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
         for partition in partitions:
             log, columns, wall_ms = partition.log, partition.topic.key_columns, int(context.wall_clock() * 1000)
             if log is None or columns is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
@@ -481,6 +482,7 @@ class ReplicaManager:
 
     def _throttle_cleaner(self, size: int) -> None:
         """Limits the cleaner to `log.cleaner.io.max.bytes.per.second`. This runs on the cleaner's thread."""
+        self._cleaner_bucket.bytes_per_s = self.context.config.log_cleaner_io_max_bytes_per_second
         self._cleaner_bucket.take(size)
         time.sleep(self._cleaner_bucket.delay_s())
 

@@ -301,9 +301,13 @@ class LogCleaner:
     """
 
     def __init__(self, memory_bytes: int, throttle: Callable[[int], None] | None, seed: tuple[int, int]) -> None:
-        self.map_capacity = max(1, memory_bytes // MAP_ENTRY_BYTES)
+        self.set_memory(memory_bytes)
         self.throttle = throttle or (lambda size: None)
         self.seed = seed
+
+    def set_memory(self, memory_bytes: int) -> None:
+        """Sets the memory for the offset map. It must not be called while a log is being compacted."""
+        self.map_capacity = max(1, memory_bytes // MAP_ENTRY_BYTES)
 
     def clean(
         self,

@@ -13,10 +13,12 @@ from typing import Any, NamedTuple
 
 from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.settings import Scope, to_text
 from rayqueue.errors import RayQueueError
 from rayqueue.server.coordination import controller
+from rayqueue.server.coordination.brokers import SessionTimeouts
 from rayqueue.server.coordination.controller import Controller
-from rayqueue.server.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, Record
+from rayqueue.server.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, Record, SettingsRecord
 from rayqueue.server.coordination.topics import ControllerContext
 from tests.simulation.framework import Clock, Process, Trace
 from tests.simulation.partitions.transport import TcpNetwork
@@ -89,7 +91,11 @@ class Coordinator:
         self.on_commit: Callable[[Sequence[Record]], None] = lambda records: None
         self._network, self._scheduler, self._random = network, network.scheduler, network.random
         self._trace = trace
-        self._context = ControllerContext(config, ArrowSchemas(), lambda: TOPIC_ID)
+        changed = map(config.lookup, config.differing(BrokerConfig.parse(), list(Scope)))
+        values = {setting.name: to_text(getattr(config, setting.attribute)) for setting in changed}
+        self._context = ControllerContext(
+            SettingsRecord(1, values), ArrowSchemas(), lambda: TOPIC_ID, lambda _: SessionTimeouts()
+        )
         self._log: list[Record] = []
         self._entries_until_failover = 0
         self._activate()

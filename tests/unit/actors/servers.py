@@ -17,6 +17,7 @@ from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions
 from rayqueue.testing import wait_until
 from tests import raw_connection
+from tests.unit.coordination.harness import stored_settings
 
 HOST = "127.0.0.1"
 MEMBER_TOKEN = "the-member-token"
@@ -37,7 +38,7 @@ class Servers:
 
     def coordinator(self, config=None, files=None, create_placer=None, **options: Any) -> Coordinator:
         """Starts a coordinator without waiting for it."""
-        parsed = CoordinatorOptions(**self._options(config, options))
+        parsed = CoordinatorOptions(**self._options(config, {"settings": stored_settings(config), **options}))
         self._actors.append(actor := Coordinator(parsed, create_placer, files, on_failure=self.failures.append))
         return actor
 

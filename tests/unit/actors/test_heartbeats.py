@@ -191,7 +191,7 @@ def test_new_snapshot_does_not_restart_a_process_that_is_slightly_behind():
 
 def test_loader_replaces_its_state_with_a_snapshot():
     calls = []
-    loader = MetadataLoader({}, lambda state, _, *rest: calls.append((state.cluster_id, *rest)), pytest.fail)
+    loader = MetadataLoader(lambda state, _, *rest: calls.append((state.cluster_id, *rest)), pytest.fail)
     for cluster_id, end in (("a", 1), ("b", 9)):
         loader.load(rpc.HeartbeatResponse(1, 0, end, [encode_record(ClusterRecord(cluster_id, 0))]))
     assert calls == [("a", 1, True), ("b", 9, True)]

@@ -14,6 +14,7 @@ import pytest
 from rayqueue.actors import supervisor as supervisor_module
 from rayqueue.actors.process import ProcessId, wait_for_exits, wait_for_ray_workers
 from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.testing import wait_until
 from tests.unit.actors.servers import TIMEOUT_S, Servers, blocked_loop
 
@@ -71,6 +72,10 @@ def heartbeat(child: subprocess.Popen) -> None:
     assert child.stdout.readline()
 
 
+def hang_timeout(timeout_ms: int) -> BrokerConfig:
+    return BrokerConfig.parse({"process.hang.timeout.ms": timeout_ms, "broker.session.timeout.ms": 1000})
+
+
 def check(supervisor: Supervisor, times: int) -> None:
     for _ in range(times):
         supervisor.check()
@@ -78,7 +83,7 @@ def check(supervisor: Supervisor, times: int) -> None:
 
 def test_hung_process_is_killed_and_started_again(spawn, lock, pidfd_support):
     starts = []
-    supervisor = Supervisor(lambda: [Supervised(lock, lambda: starts.append(1))], MAX_MISSED * 1000)
+    supervisor = Supervisor(lambda: [Supervised(lock, lambda: starts.append(1))], hang_timeout(MAX_MISSED * 1000))
     child = spawn(HOLDER, lock)
     check(supervisor, MAX_MISSED + 1)
     assert (child.wait(TIMEOUT_S), starts) == (-signal.SIGKILL, [])
@@ -87,7 +92,7 @@ def test_hung_process_is_killed_and_started_again(spawn, lock, pidfd_support):
 
 
 def test_heartbeat_or_a_new_process_resets_the_timeout(spawn, lock):
-    supervisor = Supervisor(lambda: [Supervised(lock)], MAX_MISSED * 1000)
+    supervisor = Supervisor(lambda: [Supervised(lock)], hang_timeout(MAX_MISSED * 1000))
     for _ in range(2):
         child = spawn(HOLDER, lock)
         for _ in range(3):
@@ -103,7 +108,7 @@ def test_supervisor_does_not_kill_its_own_process(lock, monkeypatch):
     monkeypatch.setattr(ProcessId, "send_signal", lambda *_: pytest.fail("The supervisor killed its own process."))
     own = ProcessLock(lock)
     assert own.try_acquire()
-    check(Supervisor(lambda: [Supervised(lock)], 1000), 3)
+    check(Supervisor(lambda: [Supervised(lock)], hang_timeout(1000)), 3)
     own.release()
     assert own.holder() is None
 
@@ -115,7 +120,7 @@ def test_failed_start_is_reported_and_retried(lock):
         if error := outcomes.pop(0):
             raise error
 
-    supervisor = Supervisor(lambda: [Supervised(lock, start)], 1000)
+    supervisor = Supervisor(lambda: [Supervised(lock, start)], hang_timeout(1000))
     supervisor.check()
     assert isinstance(supervisor.error, RuntimeError)
     supervisor.check()
@@ -128,7 +133,7 @@ def test_process_that_reused_the_pid_is_not_signalled(spawn, lock):
     earlier = ProcessId(child.pid, str(int(start_time) - 1))
     earlier.send_signal(signal.SIGKILL)
     lock.write_text(f"{pid} {earlier.start_time} {fd}")
-    check(Supervisor(lambda: [Supervised(lock)], 1000), 3)
+    check(Supervisor(lambda: [Supervised(lock)], hang_timeout(1000)), 3)
     heartbeat(child)
 
 

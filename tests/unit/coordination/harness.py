@@ -44,6 +44,7 @@ from rayqueue.server.coordination.metadata import (
     ClusterState,
     MetadataImage,
     PartitionRecord,
+    SettingsRecord,
     decode_record,
     encode_record,
 )
@@ -87,13 +88,19 @@ def create(*specs: TopicSpec, timeout_ms: int = 30_000) -> CreateTopicsRequest:
     return CreateTopicsRequest(list(specs), timeout_ms)
 
 
+def stored_settings(config: dict[str, Any] | None = None) -> SettingsRecord:
+    """Returns the settings of a new cluster, without checking that they fit together."""
+    changes = BrokerConfig.parse_changes(config)
+    return SettingsRecord(1, {name: value for name, value in changes.items() if value is not None and name != "token"})
+
+
 class Harness:
     """A controller with its log and its responses. Records are committed immediately unless `hold` is set."""
 
     def __init__(
         self, config: dict[str, Any] | None = None, formatted: bool = True, timeouts: SessionTimeouts = TIMEOUTS
     ) -> None:
-        self.config = BrokerConfig.parse(config)
+        self.settings = stored_settings(config)
         self.now_ms = 1_000
         self.log: list[bytes] = []
         self.published = 0
@@ -114,9 +121,9 @@ class Harness:
         self.epoch += 1
         self.pending.clear()
         context = ControllerContext(
-            self.config, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"), self._timeouts
+            self.settings, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"), lambda _: self._timeouts
         )
-        image = MetadataImage(self.config.topic_defaults)
+        image = MetadataImage()
         for data in self.log:
             image.replay(decode_record(data))
         self.controller = Controller(context, image, self.epoch, ("127.0.0.1", 9000), self.now_ms, idle_ms)

@@ -467,10 +467,10 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
 @pytest.mark.parametrize("seed", range(25))
 def test_snapshot_is_equivalent_to_log(seed: int) -> None:
     harness = random_cluster(seed)
-    replayed = MetadataImage(harness.config.topic_defaults)
+    replayed = MetadataImage()
     for data in harness.log:
         replayed.replay(decode_record(data))
-    loaded = MetadataImage.load(replayed.dump(), harness.config.topic_defaults)
+    loaded = MetadataImage.load(replayed.dump())
     assert dump(loaded.state) == dump(replayed.state) == dump(harness.state)
     loaded.state.validate()
     assert (loaded.end, loaded.registered) == (replayed.end, replayed.registered)

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import (
     BrokerNotAvailable,
     NotController,
@@ -40,7 +39,7 @@ from rayqueue.server.coordination.topics import ControllerContext
 from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.messages import Action, Membership, Voter
 from rayqueue.server.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode, apply_membership_change
-from tests.unit.coordination.harness import FakeSchemas
+from tests.unit.coordination.harness import FakeSchemas, stored_settings
 
 # --- Unsupported records ---
 
@@ -54,7 +53,7 @@ UNSUPPORTED_ENTRIES = [
 
 
 def start_node(state: raft.PersistentState, **limits: int) -> CoordinatorNode:
-    context = ControllerContext(BrokerConfig.parse(None), FakeSchemas(), lambda: bytes(16))
+    context = ControllerContext(stored_settings(), FakeSchemas(), lambda: bytes(16), lambda _: SessionTimeouts())
     return CoordinatorNode(RaftNode(v(1), state, RaftConfig(**limits), Random(0), 0), context, ("host", 1))
 
 

@@ -172,7 +172,7 @@ def test_random_requests_keep_invariants_and_replay_identically(sequence: list[o
         for _, p in cluster.state.partitions():
             assert p.leader_epoch >= epochs.get((p.topic_id, p.partition), 0)
             epochs[p.topic_id, p.partition] = p.leader_epoch
-    replayed = ClusterState(cluster.config.topic_defaults)
+    replayed = ClusterState()
     replayed.replay_all(decode_record(data) for data in cluster.log)
     replayed.validate()
     assert dump(replayed) == dump(cluster.state)

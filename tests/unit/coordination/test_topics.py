@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -32,8 +31,8 @@ from rayqueue.protocol.controller import (
     TopicsResponse,
 )
 from rayqueue.server.coordination.controller import Append, Call, SessionClosed, SessionOpened
-from rayqueue.server.coordination.metadata import GROUPS, GroupActorRecord, MetadataImage, PartitionRecord
-from rayqueue.server.coordination.topics import check_cluster_config
+from rayqueue.server.coordination.metadata import GROUPS, ClusterState, GroupActorRecord, MetadataImage, PartitionRecord
+from rayqueue.server.coordination.settings import StartSettings, plan_start
 from tests.unit.coordination.harness import OK, Harness, create, dump, spec
 
 # --- Validation and settings ---
@@ -257,9 +256,9 @@ def test_new_partitions_start_in_sync(cluster: Harness) -> None:
     ],
 )
 def test_contradictory_cluster_settings_are_rejected(config: dict[str, object], hint: str) -> None:
-    check_cluster_config(BrokerConfig.parse({"retention.ms": 5, "port": 9500}))
+    plan_start(ClusterState(), StartSettings.parse({"retention.ms": 5, "port": 9500})[0])
     with pytest.raises(ConfigError, match=hint):
-        check_cluster_config(BrokerConfig.parse(config))
+        plan_start(ClusterState(), StartSettings.parse(config)[0])
 
 
 def test_topic_is_created_in_one_raft_entry(cluster: Harness) -> None:
@@ -466,7 +465,7 @@ def test_snapshot_includes_group_coordinators(cluster: Harness) -> None:
     cluster.call(register(0, "g0.0"))
     cluster.call(register(0, "g0.1"))
     cluster.change(CreateGroupsTopic())
-    image = MetadataImage.load(cluster.controller.image.dump(), cluster.config.topic_defaults)
+    image = MetadataImage.load(cluster.controller.image.dump())
     assert dump(image.state) == dump(cluster.state)
     assert image.is_superseded((0, GROUPS), "g0.0") and not image.is_superseded((0, -1), "g0.0")
 

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
 from rayqueue.client.values.tables import TopicLayout
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CorruptRecord,
@@ -43,6 +44,7 @@ NOW = 1_700_000_000_000
 HOUR = 3_600_000
 CONFIG = TopicConfig.parse({})
 MAX_BYTES = 4 << 20
+BROKER_CONFIG = BrokerConfig.parse({"socket.request.max.bytes": MAX_BYTES})
 TYPED = typed_log_schema(
     pa.schema(
         [
@@ -80,7 +82,7 @@ def describe(data: bytes, count: int, codec: str = "none", timestamp: int = NOW)
 def validate(rows: pa.RecordBatch, codec: str = "none", timestamp: int = NOW, **settings: object) -> ValidatedBatch:
     data = serialize(rows, codec)
     request = describe(data, rows.num_rows, codec, timestamp)
-    return LogValidator(rows.schema, "key", MAX_BYTES).validate(request, data, TopicConfig.parse(settings), NOW)
+    return LogValidator(rows.schema, "key", BROKER_CONFIG).validate(request, data, TopicConfig.parse(settings), NOW)
 
 
 def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, bytes]:
@@ -134,7 +136,7 @@ def test_valid_batch_is_read_back_unchanged(rows: pa.RecordBatch, codec: str) ->
     ],
 )
 def test_request_must_describe_the_batch(change: dict[str, int], error: type[Exception]) -> None:
-    data, validator = serialize(default_rows([b"a", b"b"])), LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES)
+    data, validator = serialize(default_rows([b"a", b"b"])), LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG)
     validator.validate(describe(data, 2), data, CONFIG, NOW)
     with pytest.raises(error):
         validator.validate(msgspec.structs.replace(describe(data, 2), **change), data, CONFIG, NOW)
@@ -142,9 +144,9 @@ def test_request_must_describe_the_batch(change: dict[str, int], error: type[Exc
 
 def test_batch_of_another_schema_is_rejected() -> None:
     data = serialize(default_rows([b"a"]))
-    LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+    LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
     with pytest.raises(SchemaMismatch):
-        LogValidator(TYPED, "id", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+        LogValidator(TYPED, "id", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
 
 
 def test_null_in_a_required_column_is_rejected() -> None:
@@ -181,7 +183,7 @@ def test_columns_that_share_a_buffer_are_rejected() -> None:
     shared = b"".join(struct.pack("<qq", *buffer) for buffer in [*buffers[:2], buffers[5], *buffers[3:]])
     data = message.header.replace(message.buffers, shared) + message.body.to_pybytes()
     with pytest.raises(CorruptRecord):
-        LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 1), data, CONFIG, NOW)
+        LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
 
 
 def test_timestamp_may_be_at_most_the_configured_time_ahead() -> None:
@@ -219,7 +221,7 @@ def test_compression_hidden_in_custom_metadata_is_rejected(codec: str) -> None:
     data = hidden_compression(rows, codec)
     assert pa.ipc.read_record_batch(pa.py_buffer(data), DEFAULT_SCHEMA).equals(rows)
     with pytest.raises(SchemaMismatch):
-        LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES).validate(describe(data, 112), data, CONFIG, NOW)
+        LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 112), data, CONFIG, NOW)
 
 
 def resize_vectors(data: bytes, rng: random.Random) -> bytes:
@@ -304,7 +306,7 @@ SEEDS = {
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shortcut for small batches never changes the result."""
     schema, count, codec, original = SEEDS[name]
-    validator, rng, outcomes = LogValidator(schema, schema.names[0], MAX_BYTES), random.Random(name), Counter()
+    validator, rng, outcomes = LogValidator(schema, schema.names[0], BROKER_CONFIG), random.Random(name), Counter()
 
     def attempt(data: bytes) -> tuple[bytes, bytes] | type[Exception]:
         request = describe(data, count, codec)
@@ -345,7 +347,7 @@ def test_small_batches_of_the_producer_are_validated_without_arrow(records: list
         keys, values, headers = [keys[0]] * len(keys), [value or b"" for value in values], []
     has_keys = keys.count(None) < len(keys)
     data, _ = write_message(keys if has_keys else None, values, headers if any(headers) else None, [NOW] * len(values))
-    validator, request = LogValidator(DEFAULT_SCHEMA, "key", MAX_BYTES), describe(data, len(values))
+    validator, request = LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG), describe(data, len(values))
     with mock.patch.object(ipc, "split_message", side_effect=AssertionError):
         stored = store(validator.validate(request, data, CONFIG, NOW), request)
     assert consume(*stored, DEFAULT_SCHEMA)["value"].to_pylist() == values

@@ -4,10 +4,11 @@
 export const session = {};
 
 export class ApiError extends Error {
-  constructor({ type, message, retriable }) {
+  constructor({ type, message, retriable }, status) {
     super(message);
     this.type = type;
     this.retriable = retriable;
+    this.status = status;
   }
 }
 
@@ -38,7 +39,7 @@ export async function request(method, path, body, signal) {
     throw error.name === "AbortError" ? error : unreachable();
   }
   if (response.status === 401 && session.authenticated) location.reload(); // The session has expired.
-  if (!response.ok) throw new ApiError(result.error);
+  if (!response.ok) throw new ApiError(result.error, response.status);
   return result;
 }
 

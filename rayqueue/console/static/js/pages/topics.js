@@ -227,7 +227,25 @@ function editSetting(topic, { name, value, doc }) {
       h("p", doc.replaceAll("`", "")),
       field("Value", input("value", { value }), "Leave it empty to restore the default."),
     ],
-    submit: (values) => request("PATCH", topicPath(topic.name), { settings: { [name]: values.value || null } }),
+    async submit(values) {
+      const settings = { [name]: values.value || null };
+      try {
+        await request("PATCH", topicPath(topic.name), { settings });
+      } catch (error) {
+        if (error.status !== 409) throw error;
+        confirmDeletion(topic, settings, error.message);
+      }
+    },
+  });
+}
+
+function confirmDeletion(topic, settings, effect) {
+  openForm({
+    title: "Confirm the change",
+    action: "Change and delete records",
+    danger: true,
+    fields: [h("p", effect), h("p", "You cannot restore deleted records.")],
+    submit: () => request("PATCH", topicPath(topic.name), { settings, confirmed: true }),
   });
 }
 

@@ -1,0 +1,176 @@
+"""The settings of topics and of the cluster as the admin client shows them, and the records that a change deletes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from rayqueue.client.admin.descriptions import PartitionDescription, TopicDescription
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.protections import deleting_changes
+from rayqueue.config.settings import Scope, to_text
+from rayqueue.config.topic import TopicConfig
+from rayqueue.protocol.controller import ClusterConfigResponse, TokenSource, TopicInfo
+
+_OFFSETS_RETENTION = "offsets.retention.minutes"
+# The setting whose built-in default depends on the replication factor.
+_MIN_INSYNC_REPLICAS = "min.insync.replicas"
+
+
+@dataclass(frozen=True)
+class ConfigEntry:
+    """The value of a setting of a topic or of the cluster.
+
+    Attributes:
+        name: The dotted name.
+        value: The value as a string, or `""` if the setting is not set. For `token`, it is `"<generated>"` or
+            `"<supplied>"` instead of the secret.
+        is_default: Whether the value is the built-in default, because nothing has set it.
+        source: Where the value was set: `"topic"`, `"cluster"` or `"default"`.
+        doc: The description of the setting.
+        scope: When a change takes effect: `"dynamic"` immediately, `"restart"` after a rolling restart, and `"node"`
+            after the cluster has been shut down and started.
+    """
+
+    name: str
+    value: str
+    is_default: bool
+    source: str
+    doc: str = field(default="", repr=False)
+    scope: str = Scope.DYNAMIC.value
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class AffectedTopic:
+    """A topic that would lose records through a change of settings. `str()` describes it in one line.
+
+    Attributes:
+        topic: The name of the topic.
+        changes: The current and the new value of each setting that deletes records, by name.
+        records: The number of records that the topic has, or `None` if a leader did not respond.
+        expired_records: The number of those records that are already beyond the new retention limits. It is an
+            estimate, because retention deletes whole segments. It is `None` if it is unknown, as for compaction.
+    """
+
+    topic: str
+    changes: dict[str, tuple[str, str]]
+    records: int | None
+    expired_records: int | None
+
+    def __str__(self) -> str:
+        changes = ", ".join(f"{name} from {before} to {after}" for name, (before, after) in self.changes.items())
+        if self.records is None:
+            effect = "The number of its records is unknown."
+        elif self.expired_records is None:
+            effect = f"It has {self.records:,} records."
+        else:
+            effect = f"About {self.expired_records:,} of its {self.records:,} records are already beyond the limits."
+        return f"{self.topic}: changes {changes}. {effect}"
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a topic, sorted by dotted name."""
+    entries = {}
+    for name, value in sorted(topic.configs.items()):
+        setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
+        if name in topic.overrides:
+            source = "topic"
+        elif setting is None or value == to_text(setting.default) or name == _MIN_INSYNC_REPLICAS:
+            source = "default"
+        else:
+            source = "cluster"
+        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc if setting else "")
+    return entries
+
+
+def describe_cluster_config(stored: ClusterConfigResponse) -> dict[str, ConfigEntry]:
+    """Returns all broker settings and topic defaults, sorted by dotted name."""
+    values = stored.values | ({} if stored.token is TokenSource.NONE else {"token": f"<{stored.token.value}>"})
+    # A newer cluster can have settings that this client does not know.
+    entries = {name: ConfigEntry(name, value, False, "cluster") for name, value in values.items()}
+    for name, setting in BrokerConfig.all_settings().items():
+        default = "" if name == _MIN_INSYNC_REPLICAS else to_text(setting.default)
+        source = "cluster" if name in values else "default"
+        value = values.get(name, default)
+        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc, setting.scope.value)
+    return dict(sorted(entries.items()))
+
+
+@dataclass(frozen=True)
+class RetentionChange:
+    """The part of a change of settings that makes one topic lose records.
+
+    Attributes:
+        topic: The topic before the change.
+        changes: The current and the new value of each setting that deletes records, by name.
+        config: The topic's settings after the change.
+    """
+
+    topic: TopicInfo
+    changes: dict[str, tuple[str, str]]
+    config: TopicConfig
+
+    @classmethod
+    def of(cls, topic: TopicInfo, changes: Mapping[str, str | None], defaults: Mapping[str, str]) -> RetentionChange:
+        """Applies changes to the topic's effective settings. A value of `None` falls back to `defaults`."""
+        known = TopicConfig.settings()
+        before = {name: value for name, value in topic.configs.items() if name in known}
+        after = dict(before)
+        for name, value in changes.items():
+            after[name] = defaults.get(name, to_text(known[name].default)) if value is None else value
+        old, new = (TopicConfig(**TopicConfig.defaults() | TopicConfig.normalize(one)) for one in (before, after))
+        return cls(topic, {name: (before[name], after[name]) for name in deleting_changes(old, new)}, new)
+
+    @classmethod
+    def of_cluster(
+        cls, topic: TopicInfo, changes: Mapping[str, str | None], stored: Mapping[str, str]
+    ) -> RetentionChange:
+        """Applies changes of the cluster's `stored` settings to a topic, except those that the topic overrides."""
+        inherited = TopicConfig.settings().keys() - set(topic.overrides)
+        change = cls.of(topic, {name: value for name, value in changes.items() if name in inherited}, {})
+        if topic.name == GROUPS_TOPIC and _OFFSETS_RETENTION in changes:
+            default = to_text(BrokerConfig.lookup(_OFFSETS_RETENTION).default)
+            before, after = stored.get(_OFFSETS_RETENTION, default), changes[_OFFSETS_RETENTION] or default
+            if int(after) < int(before):
+                change.changes[_OFFSETS_RETENTION] = before, after
+        return change
+
+    @property
+    def max_age_ms(self) -> int | None:
+        """The age at which the topic's records expire after the change, or `None` if they do not."""
+        return self.config.retention_ms if self.config.deleted and self.config.retention_ms >= 0 else None
+
+    def describe(self, topic: TopicDescription, first_recent: Mapping[int, int]) -> AffectedTopic:
+        """Returns the effect on the topic's records.
+
+        Args:
+            topic: The description of the topic's logs.
+            first_recent: For each partition, the first offset that is younger than `max_age_ms`, or -1 if none is.
+        """
+        if any(partition.records is None for partition in topic.partitions):
+            return AffectedTopic(topic.name, self.changes, None, None)
+        expired = None
+        if not self.config.compacted:
+            expired = sum(self._expired(one, first_recent.get(one.partition)) for one in topic.partitions)
+        return AffectedTopic(topic.name, self.changes, topic.records, expired)
+
+    def _expired(self, partition: PartitionDescription, first_recent: int | None) -> int:
+        config, records, size = self.config, partition.records or 0, partition.size or 0
+        expired = [0]
+        if first_recent is not None:
+            expired.append(records if first_recent < 0 else first_recent - (partition.start_offset or 0))
+        if config.retention_records >= 0:
+            expired.append(records - config.retention_records)
+        if 0 <= config.retention_bytes < size:
+            expired.append(records * (size - config.retention_bytes) // size)
+        return min(records, max(expired))

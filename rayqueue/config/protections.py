@@ -1,0 +1,54 @@
+"""Finds the changes of settings that delete records or remove a protection.
+
+The command line and the console ask for confirmation before the first kind. `rayqueue.start` rejects both kinds on an
+existing cluster, because a job with old arguments could otherwise undo the change of an operator.
+"""
+
+from __future__ import annotations
+
+import math
+
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.topic import TopicConfig
+
+
+def deleting_changes(before: TopicConfig, after: TopicConfig) -> list[str]:
+    """Returns the names of the changed settings under which a topic loses records that it would have kept."""
+    changes = {
+        "cleanup.policy": after.deleted > before.deleted or after.compacted > before.compacted,
+        "retention.ms": after.deleted and _is_lower(before.retention_ms, after.retention_ms),
+        "retention.bytes": after.deleted and _is_lower(before.retention_bytes, after.retention_bytes),
+        "retention.records": after.deleted and _is_lower(before.retention_records, after.retention_records),
+        "delete.retention.ms": after.compacted and after.delete_retention_ms < before.delete_retention_ms,
+        "min.compaction.lag.ms": after.compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms,
+    }
+    return [name for name, deletes in changes.items() if deletes]
+
+
+def weakening_changes(before: BrokerConfig, after: BrokerConfig) -> list[str]:
+    """Returns the names of the changed cluster settings that can delete records or that remove a protection."""
+    old, new = TopicConfig.parse(before.topic_defaults), TopicConfig.parse(after.topic_defaults)
+    # A topic can have its own cleanup policy and still inherit the limits, so the limits count under every policy.
+    both = {"cleanup.policy": "compact,delete"}
+    limits = deleting_changes(*(TopicConfig.parse(one.topic_defaults | both) for one in (before, after)))
+    changes = {
+        "offsets.retention.minutes": after.offsets_retention_minutes < before.offsets_retention_minutes,
+        "min.insync.replicas": _min_insync_replicas(after) < _min_insync_replicas(before),
+        "unclean.leader.election.enable": new.unclean_leader_election_enable > old.unclean_leader_election_enable,
+        "flush.messages": new.flush_messages > old.flush_messages,
+        "flush.ms": new.flush_ms > old.flush_ms,
+        "security.protocol": before.security_protocol == "SSL" and after.security_protocol != "SSL",
+        "console.read.only": after.console_read_only < before.console_read_only,
+    }
+    return sorted({*deleting_changes(old, new), *limits, *(name for name, weakens in changes.items() if weakens)})
+
+
+def _is_lower(before: int, after: int) -> bool:
+    """Compares two retention limits, of which -1 means no limit."""
+    return (math.inf if after < 0 else after) < (math.inf if before < 0 else before)
+
+
+def _min_insync_replicas(config: BrokerConfig) -> int:
+    """Returns the value for a topic with the default replication factor."""
+    factor = config.default_replication_factor or DEFAULT_REPLICAS_MAX
+    return int(config.topic_defaults.get("min.insync.replicas", max(1, min(factor, DEFAULT_REPLICAS_MAX) - 1)))
