@@ -21,7 +21,7 @@ import threading
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -286,6 +286,12 @@ class Actor(ABC, Generic[Options]):
         self._status = state, error
 
     # Helpers for the event loop
+
+    def apply_settings(self, stored: BrokerConfig, scopes: Collection[Scope]) -> None:
+        """Puts the stored settings in `scopes` into effect. The others keep their values from the start."""
+        config = self.config
+        config.update(stored, scopes)
+        self.server.set_limits(config.socket_request_max_bytes, config.max_in_flight_requests, config.queued_max_bytes)
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a background task until it returns or the actor stops. An exception in the task is fatal."""
@@ -617,7 +623,7 @@ class BrokerActor(Actor[BrokerOptions]):
         self._update_coordinator_addresses(state)
         if state.settings != self._settings:
             self._settings = state.settings
-            self.config.update(state.config, [Scope.DYNAMIC])
+            self.apply_settings(state.config, [Scope.DYNAMIC])
             self.pending_settings = self.config.differing(state.config, [Scope.RESTART])
         is_first, self.registered = not self.registered, True
         self.on_metadata(state, records, index, is_snapshot or is_first)

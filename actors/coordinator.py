@@ -516,7 +516,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         # The placer passes these settings to each broker that it starts. Fixed ports depend on the number of replica
         # actors, so the brokers of a cluster with fixed ports must all change together, at its next start.
         scopes = [Scope.DYNAMIC] if self.config.port else [Scope.DYNAMIC, Scope.RESTART]
-        self.config.update(state.config, scopes)
+        self.apply_settings(state.config, scopes)
         self._publisher.restart_timer()
         pending = self.config.differing(state.config, [Scope.RESTART, Scope.NODE])
         is_token_removed = self.options.token is not None and state.settings.token is rpc.TokenSource.NONE

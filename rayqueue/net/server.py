@@ -162,6 +162,13 @@ class Server:
     def __repr__(self) -> str:
         return f"Server({self.identity.role}, port {self.port}, {len(self._connections)} connections)"
 
+    def set_limits(self, max_request_bytes: int, max_in_flight: int, queued_max_bytes: int) -> None:
+        """Changes the limits. An open connection keeps its `max_in_flight`, which its client has been sent."""
+        self.max_client_frame_bytes = max_request_bytes + SMALL_FRAME_BYTES
+        self.max_in_flight = max_in_flight
+        self.memory.limit_bytes = queued_max_bytes
+        self.memory.update()
+
     def register(
         self, api: Api[Request, Response], handler: Callable[[Request], Response | Awaitable[Response]]
     ) -> None:
@@ -253,7 +260,7 @@ class Server:
         self._check_identity(request)
         connection.authenticated(principal)
         versions = {key: (api.version, api.version) for key, (api, _) in self.handlers.items()}
-        connection.respond(correlation_id, HandshakeResponse(self.identity, versions, self.max_in_flight))
+        connection.respond(correlation_id, HandshakeResponse(self.identity, versions, connection.max_in_flight))
 
     def authenticate(self, token: str) -> Principal:
         """Returns the principal that a token belongs to.
@@ -377,6 +384,7 @@ class ServerConnection(Connection):
         self._server = server
         self._kafka_session: FrameHandler | None = None
         self._in_flight = 0
+        self.max_in_flight = server.max_in_flight
         self._unauthenticated_requests = 0
         self._buffered_bytes = 0  # The received bytes that have not been parsed.
         self._postponed_bytes = 0  # The size of the frame that waits for memory or for its turn.
@@ -462,13 +470,13 @@ class ServerConnection(Connection):
     def request_started(self) -> None:
         """Counts a request that is answered later. The server stops reading from a client that has too many."""
         self._in_flight += 1
-        if self._in_flight == self._server.max_in_flight and self.principal is Principal.CLIENT:
+        if self._in_flight == self.max_in_flight and self.principal is Principal.CLIENT:
             self.pause_reading()
 
     def request_finished(self) -> None:
         """Undoes one call of `request_started`."""
         self._in_flight -= 1
-        if self._in_flight == self._server.max_in_flight - 1 and self.principal is Principal.CLIENT:
+        if self._in_flight == self.max_in_flight - 1 and self.principal is Principal.CLIENT:
             self.resume_reading()
 
     def pause_writing(self) -> None:

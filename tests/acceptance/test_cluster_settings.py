@@ -171,6 +171,14 @@ def test_limits_apply_in_the_coordinator_the_broker_and_the_group_coordinator(si
     wait_until(is_rejected, TIMEOUT)
 
 
+def test_higher_request_limit_applies_to_running_processes(start_cluster):
+    env = start_cluster(config={"socket.request.max.bytes": "1MiB"})
+    env.admin.alter_cluster_config({"socket.request.max.bytes": "8MiB", "max.message.bytes": "4MiB"})
+    topic = env.topic()
+    env.producer(max_request_size="8MiB").produce(topic, bytes(3 << 20)).result(TIMEOUT)
+    assert env.partition(topic).records == 1
+
+
 @pytest.mark.slow
 def test_changing_the_session_timeout_causes_no_failover(replicated):
     topic = replicated.topic()
