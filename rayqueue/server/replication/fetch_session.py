@@ -261,7 +261,7 @@ class FetchSession(Generic[S]):
     async def _read_from_disk(self, subscription: Subscription) -> None:
         if self._is_client:
             await self._connection.charges.wait_to_respond()
-            self._charged_bytes = self._max_bytes
+            self._charged_bytes = self.context.config.fetch_max_bytes
             self._connection.charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
         max_bytes = min(self.credit, self.context.config.fetch_max_bytes)
