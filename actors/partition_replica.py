@@ -38,7 +38,7 @@ from rayqueue.server.kafka.produce import ProduceApi
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
 
 log = logging.getLogger(__name__)
 
@@ -129,6 +129,7 @@ class PartitionReplica(BrokerActor):
         self._serve_kafka_clients(manager)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
+        logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
         registration = RegisterReplicaActor(
             broker_id=options.broker_id,
             slot=self.slot,
@@ -138,6 +139,7 @@ class PartitionReplica(BrokerActor):
             pool_size=options.pool_size,
             unclean=state.unclean,
             previous_incarnation=state.incarnation,
+            logs=logs,
         )
         await self.register(REGISTER_REPLICA_ACTOR, registration)
         self._update_shutdown_state(incarnation=self.incarnation)

@@ -14,6 +14,8 @@ from rayqueue.errors import CorruptLog, UnsupportedVersion
 
 CHECKPOINT_FILE = "checkpoint"
 SNAPSHOT_SUFFIX = ".snapshot"
+# The suffix of the marker of a log that has no directory because nothing was written to it.
+UNWRITTEN_SUFFIX = ".unwritten"
 # The version of the whole directory, including its indexes and snapshots.
 VERSION = 2
 # The value of `corrupt_offset` after a failed write or fsync, when any part of the log may be affected.
@@ -37,6 +39,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         compacted_offset: The log has been compacted below this offset. It never exceeds the recovery point.
         tombstone_horizon: One more than the highest offset of a tombstone that compaction has removed.
         corrupt_offset: The highest offset at which corruption was found, `ANY_OFFSET`, or None for a healthy log.
+        loss_epoch: The partition's `last_loss_epoch` when this log last agreed with the leader's.
     """
 
     log_start_offset: int = 0
@@ -49,6 +52,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     compacted_offset: int = 0
     tombstone_horizon: int = 0
     corrupt_offset: int | None = None
+    loss_epoch: int = -1
     version: int = VERSION
 
 
@@ -120,9 +124,16 @@ def marker_path(directory: str) -> str:
     return os.path.join(os.path.dirname(parent), "markers", name)
 
 
+def create_unwritten_marker(files: FileSystem, marker: str) -> None:
+    """Records that the log is empty because nothing was written to it. A log without any marker counts as lost."""
+    files.make_directory(os.path.dirname(marker))
+    files.open_append(marker + UNWRITTEN_SUFFIX)
+
+
 def create_marker(files: FileSystem, marker: str) -> None:
     """Records that the log has a checkpoint, which may not be durable yet."""
     files.make_directory(os.path.dirname(marker))
+    files.remove(marker + UNWRITTEN_SUFFIX)
     files.open_append(marker)
 
 
@@ -136,7 +147,7 @@ def sync_parents(files: FileSystem, directory: str) -> None:
 def confirm_marker(files: FileSystem, marker: str, directory: str) -> None:
     """Records that the log has a durable checkpoint, whose absence even a power loss cannot explain."""
     sync_parents(files, directory)
-    files.make_directory(os.path.dirname(marker))
+    create_marker(files, marker)
     files.append(files.open_append(marker), [b"\n"], 1)
 
 

@@ -311,6 +311,9 @@ class ResignReason(enum.IntEnum):
     OFFLINE = 1
     # The log has corrupt or missing data. See `coordination.partitions.mark_suspect`.
     SUSPECT = 2
+    # The sender is a follower that has committed records which the leader lacks. The leader must resign instead of the
+    # sender. See `coordination.partitions.replace_suspect_leader`.
+    SUSPECT_LEADER = 3
 
 
 class Resignation(msgspec.Struct, array_like=True):
@@ -447,6 +450,8 @@ class RegisterReplicaActor(msgspec.Struct, array_like=True):
         unclean: Whether unsynced writes of the previous process may be lost.
         previous_incarnation: The last incarnation that registered from this directory and slot, or "". If the
             controller has another one, the directory may be an older copy, and the restart counts as unclean.
+        logs: The topic id and number of each log that the broker's directory has, or None if the sender does not list
+            them. The restart counts as unclean for every other partition.
     """
 
     broker_id: int
@@ -457,6 +462,7 @@ class RegisterReplicaActor(msgspec.Struct, array_like=True):
     pool_size: int
     unclean: bool = False
     previous_incarnation: str = ""
+    logs: list[tuple[bytes, int]] | None = None
 
 
 class RegisterGroupActor(msgspec.Struct, array_like=True):

@@ -18,6 +18,7 @@ CATCHING_RUNS = {
     "truncation by high watermark": (0, ["kill"]),
     "no epoch check on a follower": (3, ["zombie leader", "pause", "late metadata"]),
     "divergence in a missing epoch": (5, ["zombie leader", "pause", "partition", "kill"]),
+    "committed records truncated": (0, ["shortened log"]),
     "tombstone horizon ignored": (19, ["kill", "pause"]),
     "skipped fsync": (22, ["power loss"]),
     "old epoch resumed": (0, ["quick restart"]),
@@ -29,6 +30,7 @@ CATCHING_RUNS = {
     "ISR member of any incarnation": (38, ["late proposal"]),
     "eligible forever": (0, ["kill", "pause"]),
     "logs not compared": (0, ["power loss"]),
+    "replica without a log leads": (0, ["lost files"]),
     "suspect replica stays eligible": (1, ["damage while stopped"]),
 }
 # A change of the product can change the course of a run, so the test continues with later seeds if it must.

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import permutations
 from random import Random
 
 import pytest
 
+from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicasAfterAppend,
@@ -29,7 +31,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX, marker_path, quarantine
 from tests.simulation.framework import between
-from tests.simulation.partitions.broker import DIRECTORY, MEMBER_TOKEN, TOPIC, Broker, log_directory
+from tests.simulation.partitions.broker import DIRECTORY, FILE_LOSSES, MEMBER_TOKEN, TOPIC, Broker, log_directory
 from tests.simulation.partitions.checker import KeyValue
 from tests.simulation.partitions.clients import Batch
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
@@ -110,6 +112,20 @@ class Cluster(World):
         self.reassign(sorted(self.record.replicas, key=lambda one: one != broker.broker_id))
         self.coordinator.call(ElectLeadersRequest(None))
         self.wait_for_leader(broker)
+
+    def stop_all(self, cleanly: bool) -> None:
+        for broker in self.brokers.values():
+            if cleanly and broker.alive:
+                broker.process.loop.spawn(broker.process.stop())
+            else:
+                broker.kill()
+        self.wait(lambda: not any(broker.alive for broker in self.brokers.values()))
+
+    def start_in_order(self, brokers: list[Broker]) -> None:
+        """Starts each broker after the previous one has had time to become the leader."""
+        for broker in brokers:
+            broker.start()
+            self.run_for(2.0)
 
     def corrupt(self, broker: Broker, value: bytes) -> None:
         """Flips a bit in a record's value."""
@@ -204,6 +220,167 @@ def test_truncation_waits_until_a_full_disk_has_room(start) -> None:
     old.files.full = False
     cluster.converge()
     assert not cluster.checker.counts["quarantines"]
+
+
+# Leaders that lack committed records
+
+every_start_order = pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+
+
+def end_offsets(cluster: Cluster) -> set[int]:
+    return {log_of(broker).end_offset for broker in cluster.roles}
+
+
+@every_start_order
+@pytest.mark.parametrize("cleanly", [True, False], ids=["stopped", "killed"])
+@pytest.mark.parametrize("loss", FILE_LOSSES)
+def test_leader_that_lost_files_copies_the_records_again(loss: str, cleanly: bool, order: tuple[int, ...]) -> None:
+    with Cluster({"segment.bytes": 2_000}, brokers=3, seed=0) as cluster:
+        cluster.converge()
+        roles = cluster.roles
+        for _ in range(4):
+            cluster.produce(cluster.records(2))
+        cluster.stop_all(cleanly)
+        roles[0].lose_files(0, loss)
+        cluster.start_in_order([roles[position] for position in order])
+        cluster.converge()
+        assert end_offsets(cluster) == {8}
+
+
+def test_loss_of_a_segment_that_was_created_after_an_idle_roll_is_noticed(start) -> None:
+    cluster = start({"segment.ms": 500})
+    roles = cluster.roles
+    cluster.produce(cluster.records(2))
+    cluster.run_for(2.0)
+    cluster.produce(cluster.records(2))
+    cluster.run_for(0.2)
+    cluster.stop_all(cleanly=False)
+    for suffix in (".arrow", ".index"):
+        roles[0].files.unlink_durably(f"{LOG}/{2:020d}{suffix}")
+    roles[0].replicas[0].damaged = True
+    cluster.start_in_order(roles)
+    cluster.converge()
+    assert end_offsets(cluster) == {4}
+
+
+def test_partition_that_was_never_written_does_not_wait_for_a_lost_replica(start) -> None:
+    cluster = start()
+    cluster.stop_all(cleanly=False)
+    cluster.start_in_order(cluster.roles[:2])
+    cluster.produce(cluster.records(1))
+
+
+@every_start_order
+@pytest.mark.parametrize("end", [0, 2])
+@pytest.mark.parametrize("earlier_power_loss", [False, True])
+def test_followers_replace_a_leader_with_a_shortened_log(earlier_power_loss: bool, end: int, order) -> None:
+    """An earlier election by log end does not explain the loss, because the followers have caught up since."""
+    with Cluster({"flush.messages": 1}, brokers=3, seed=0) as cluster:
+        cluster.converge()
+        for _ in range(3):
+            cluster.produce(cluster.records(2))
+        if earlier_power_loss:
+            for broker in cluster.roles:
+                broker.lose_power(may_lose_acknowledged=False)
+            cluster.start_brokers()
+            cluster.wait(lambda: cluster.record.loss_epoch >= 0)
+        cluster.converge()
+        roles = cluster.roles
+        cluster.stop_all(cleanly=True)
+        roles[0].shorten_log(0, end)
+        cluster.start_in_order([roles[position] for position in order])
+        cluster.converge()
+        assert end_offsets(cluster) == {6}
+
+
+def restart_with_shortened_leader(cluster: Cluster) -> list[Broker]:
+    """Commits six records, and restarts only the leader with two of them. Returns the replicas, the leader first."""
+    for _ in range(3):
+        cluster.produce(cluster.records(2))
+    cluster.converge()
+    roles = cluster.roles
+    cluster.stop_all(cleanly=True)
+    roles[0].shorten_log(0, 2)
+    cluster.start_in_order(roles[:1])
+    return roles
+
+
+@pytest.mark.parametrize("min_insync_replicas", [1, 2])
+def test_follower_that_is_out_of_sync_or_eligible_replaces_a_shortened_leader(start, min_insync_replicas) -> None:
+    cluster = start({"min.insync.replicas": min_insync_replicas})
+    leader, *followers = restart_with_shortened_leader(cluster)
+    follower = max(followers, key=lambda one: one.broker_id in cluster.record.elr)
+    follower.start()
+    cluster.wait_for_leader(follower)
+    assert cluster.record.suspect == [leader.broker_id] and cluster.record.last_loss_epoch < cluster.record.leader_epoch
+    cluster.start_brokers()
+    cluster.converge()
+    assert end_offsets(cluster) == {6}
+
+
+def test_uncommitted_records_of_a_shortened_leader_are_truncated(start) -> None:
+    cluster = start()
+    restart_with_shortened_leader(cluster)
+    producer = cluster.unreplicated_producer
+    assert cluster.complete(producer.send([producer.build(cluster.records(9))])) == [2]
+    cluster.start_brokers()
+    cluster.converge()
+    assert end_offsets(cluster) == {6}
+
+
+def test_conflicting_committed_records_are_all_kept_until_an_operator_chooses(start) -> None:
+    cluster = start({"min.insync.replicas": 1})
+    leader, *followers = restart_with_shortened_leader(cluster)
+    cluster.coordinator.on_commit = lambda records: None  # The checker cannot follow two committed logs.
+    cluster.checker.histories[0].had_unclean_election = True
+    producer = cluster.unreplicated_producer
+    assert cluster.complete(producer.send([producer.build(cluster.records(1))])) == [2]
+    cluster.start_in_order(followers)
+    cluster.run_for(10.0)
+    assert cluster.record.isr == [leader.broker_id]
+    assert [log_of(broker).end_offset for broker in (leader, *followers)] == [3, 6, 6]
+    assert all(broker.process.manager.problems() for broker in followers)
+
+    leader.kill()
+    cluster.run_for(1.0)
+    cluster.coordinator.call(ElectLeadersRequest(None, unclean=True))
+    cluster.start_in_order([leader])
+    cluster.converge()
+    assert end_offsets(cluster) == {6}
+
+
+def test_follower_truncates_committed_records_after_an_election_by_log_end(start) -> None:
+    """Two replicas lose the same unsynced records, and the third one is no longer a candidate."""
+    cluster = start()
+    leader, eligible, stale = cluster.roles
+    for _ in range(3):
+        cluster.produce(cluster.records(2))
+    cluster.converge()
+    stale.process.loop.spawn(stale.process.stop())
+    cluster.wait(lambda: stale.broker_id not in cluster.record.candidates)
+    cluster.stop_all(cleanly=True)
+    cluster.coordinator.on_commit = lambda records: None  # The loss is outside the guarantees.
+    cluster.checker.histories[0].had_unclean_election = True
+    for broker in (leader, eligible):
+        broker.shorten_log(0, 2)
+        broker.shutdown_state = ShutdownState()
+    cluster.start_in_order([leader, eligible, stale])
+    cluster.converge()
+    assert end_offsets(cluster) == {2}
+
+
+def test_only_candidate_without_its_log_does_not_empty_a_replica_that_is_out_of_sync(start) -> None:
+    cluster = start({"min.insync.replicas": 1})
+    leader, *followers = cluster.roles
+    cluster.produce(cluster.records(2))
+    for follower in followers:
+        follower.kill()
+    cluster.wait(lambda: cluster.record.candidates == {leader.broker_id})
+    leader.kill()
+    leader.lose_files(0, "log")
+    cluster.start_in_order([leader, *followers])
+    cluster.converge()
+    assert end_offsets(cluster) == {2}
 
 
 # Deleted records and producer states

@@ -273,7 +273,7 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
             f"{request.pool_size} actors."
         )
     previous = state.brokers.get(broker_id)
-    if previous is not None and previous.directory_id != request.directory_id:
+    if previous is not None and not _may_use_directory(state, previous, request):
         raise ClusterMismatch(
             f"Broker id {broker_id} belongs to directory {previous.directory_id}, not {request.directory_id}. Restore "
             "the broker's old directory, or start this broker with a new id."
@@ -301,13 +301,24 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
     return _registered(records)
 
 
+def _may_use_directory(state: ClusterState, previous: BrokerRecord, request: RegisterBroker) -> bool:
+    """Returns whether a broker has its old directory, or can replace it by copying every partition from other brokers.
+
+    A directory that has the only copy of a partition must be restored instead, because it may merely be unmounted.
+    """
+    if previous.directory_id == request.directory_id:
+        return True
+    has_only_copy = any(partition.candidates == {request.broker_id} for _, partition in state.partitions())
+    return previous.node_id == request.node_id and not has_only_copy
+
+
 def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) -> ControllerResult:
     """Registers a replica actor, and applies the rules for a clean or an unclean restart to its replicas.
 
     The restart is unclean if the actor reports that unsynced data may be lost, or if its directory was not last used by
     the registered incarnation (KIP-966). This also applies with `flush.messages=1`. Recovery cannot distinguish a
     corrupt batch near the end of a log from a torn tail, so the log may have become shorter than those of the other
-    replicas.
+    replicas. A replica whose log is missing has lost all its records, however the previous process ended.
 
     Raises:
         ProcessReplaced: A newer process has registered.
@@ -328,8 +339,11 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
     is_clean = not request.unclean and previous in ("", request.previous_incarnation)
     rule = partitions.on_clean_restart if is_clean else partitions.on_unclean_restart
     records: list[Record] = [ReplicaActorRecord(*key, request.incarnation, request.host, request.port)]
+    logs = None if request.logs is None else set(request.logs)
     for _, partition in state.partitions_on(*key):
-        if record := rule(state, partition, request.broker_id):
+        # A slot that registers for the first time has no logs yet, unless a change of the pool size gave it some.
+        is_missing = bool(previous) and logs is not None and (partition.topic_id, partition.partition) not in logs
+        if record := (partitions.on_restart_without_log if is_missing else rule)(state, partition, request.broker_id):
             records.append(record)
     return _registered(records)
 

@@ -150,6 +150,8 @@ class PartitionRecord(_Record, frozen=True, tag=6):
         unclean_epoch: The last leader epoch that began with an unclean election, or -1.
         offline: The incarnations of the replica actors that cannot open their log.
         suspect: The replicas that reported corrupt or missing data and have not recovered yet.
+        loss_epoch: The last leader epoch whose leader was accepted although it may lack committed records, or -1. Such
+            an epoch begins with an election by log end or with a salvage. See also `last_loss_epoch`.
     """
 
     topic_id: bytes
@@ -167,6 +169,12 @@ class PartitionRecord(_Record, frozen=True, tag=6):
     unclean_epoch: int = -1
     offline: list[str] = []
     suspect: list[int] = []
+    loss_epoch: int = -1
+
+    @property
+    def last_loss_epoch(self) -> int:
+        """The last leader epoch that began with any event that can lose committed records, or -1."""
+        return max(self.loss_epoch, self.unclean_epoch)
 
     @property
     def replication_factor(self) -> int:
@@ -201,7 +209,7 @@ class PartitionRecord(_Record, frozen=True, tag=6):
         assert all(replica in replicas and replica not in self.isr for replica in self.elr)
         assert self.leader == NO_LEADER or self.leader in self.isr
         assert self.leader_epoch >= 0 and self.partition_epoch >= 0
-        assert self.unclean_epoch <= self.leader_epoch
+        assert self.last_loss_epoch <= self.leader_epoch
         assert self.slot >= 0
         assert len({replica.broker_id for replica in self.unclean}) == len(self.unclean)
         if self.target or self.adding:

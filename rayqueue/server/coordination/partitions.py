@@ -18,6 +18,10 @@ request or with `unclean.leader.election.enable`, and never while a clean electi
 
 A replica that finds corrupt or missing data becomes *suspect*. See `mark_suspect`.
 
+The metadata records every event after which the leader may lack committed records: an unclean election, an election by
+log end, and a salvage. Without such an event, a follower keeps its committed records and reports a leader that lacks
+them. See `replace_suspect_leader`.
+
 The functions that take a partition return its next record, or `None` if nothing changes. They never modify the state.
 """
 
@@ -81,6 +85,11 @@ def _with_leader(partition: PartitionRecord, leader: int) -> PartitionRecord:
     """Starts the next leader epoch. It exceeds all reported epochs, even if the metadata was restored from a backup."""
     highest = max([partition.leader_epoch, *(replica.last_epoch for replica in partition.unclean)])
     return replace(partition, leader=leader, leader_epoch=highest + 1)
+
+
+def _with_possible_loss(partition: PartitionRecord) -> PartitionRecord:
+    """Records that the new leader's log is the truth, even if it lacks records that a follower knows as committed."""
+    return replace(partition, loss_epoch=partition.leader_epoch)
 
 
 def _with_isr(state: ClusterState, partition: PartitionRecord, isr: list[int]) -> PartitionRecord:
@@ -212,7 +221,8 @@ def elect_by_log_end(state: ClusterState, partition: PartitionRecord, caller: in
     best = {replica.broker_id for replica in unclean if (replica.last_epoch, replica.log_end) == highest}
     for replica in partition.replicas:
         if replica in best and (replica == caller or state.is_online(partition, replica)):
-            return replace(_with_leader(_changed(partition, isr=[replica]), replica), unclean=[])
+            record = _with_leader(_changed(partition, isr=[replica]), replica)
+            return _with_possible_loss(replace(record, unclean=[]))
     return None
 
 
@@ -267,6 +277,18 @@ def on_unclean_restart(state: ClusterState, partition: PartitionRecord, broker_i
     return elect_by_log_end(state, record, broker_id) or record
 
 
+def on_restart_without_log(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
+    """Handles a replica whose files are missing. It leads only after its log has been compared with the others.
+
+    If it was the only candidate, all other replicas take part in the comparison. They are out of sync, but they have
+    the only copies of the older records.
+    """
+    if partition.candidates == {broker_id}:
+        others = [replica for replica in partition.original_replicas if replica not in (broker_id, *partition.suspect)]
+        partition = replace(partition, unclean=[*partition.unclean, *map(UncleanReplica, others)])
+    return on_unclean_restart(state, partition, broker_id)
+
+
 def _remove_candidate(partition: PartitionRecord, broker_id: int) -> PartitionRecord:
     """Removes a replica from the ISR, the ELR and the `unclean` list. `_replace_removed_leader` must follow."""
     unclean = [replica for replica in partition.unclean if replica.broker_id != broker_id]
@@ -312,10 +334,33 @@ def mark_suspect(state: ClusterState, partition: PartitionRecord, broker_id: int
     if partition.candidates == {broker_id}:
         if partition.leader == broker_id:
             return _changed(marked) if marked != partition else None
-        return replace(_with_leader(_changed(marked, isr=[broker_id], elr=[]), broker_id), unclean=[])
+        record = _with_leader(_changed(marked, isr=[broker_id], elr=[]), broker_id)
+        return _with_possible_loss(replace(record, unclean=[]))
     record = _replace_removed_leader(state, _remove_candidate(marked, broker_id))
     record = elect_by_log_end(state, record, NO_LEADER) or record
     return record if record.leader_epoch > partition.leader_epoch else _with_leader(record, record.leader)
+
+
+def replace_suspect_leader(state: ClusterState, partition: PartitionRecord, reporter: int) -> PartitionRecord | None:
+    """Handles the report of a follower that has committed records which the leader lacks.
+
+    The leader becomes suspect and stops being a candidate. It needs no quarantine, because it has not committed any
+    records of its own. It catches up like any follower.
+
+    If the reporter is in the ISR or the ELR, it has all committed records and becomes the only candidate. The other
+    members may already have truncated their logs, because followers learn of commits late. A reporter that is out of
+    sync leads only if neither list has another member. No loss is recorded, so a follower with more committed records
+    reports the new leader in turn.
+    """
+    leader = partition.leader
+    if leader in (NO_LEADER, reporter, *partition.suspect):
+        return None  # A leader that is already suspect has the only copy, and a salvage will record its loss.
+    record = _remove_candidate(replace(partition, suspect=sorted([*partition.suspect, leader])), leader)
+    complete = {*record.isr, *record.elr}
+    if complete and reporter not in complete:
+        return _replace_removed_leader(state, record)
+    suspect = [replica for replica in record.suspect if replica != reporter]
+    return _with_leader(_changed(record, isr=[reporter], elr=[], unclean=[], suspect=suspect), reporter)
 
 
 def _mark_offline(
@@ -345,7 +390,7 @@ def _mark_healthy(state: ClusterState, partition: PartitionRecord, broker_id: in
     if broker_id in partition.suspect and broker_id in partition.isr:
         # This is the only copy. A repair may have removed records, whose offsets must not be reused in the same epoch.
         partition = _changed(partition, suspect=[other for other in partition.suspect if other != broker_id])
-        partition = _with_leader(partition, partition.leader)
+        partition = _with_possible_loss(_with_leader(partition, partition.leader))
     return partition
 
 
@@ -411,7 +456,7 @@ def _check_isr_member(state: ClusterState, partition: PartitionRecord, broker_id
 
 
 def resign(state: ClusterState, request: ResignRequest) -> ControllerResult:
-    """Handles replicas that cannot write, cannot open their log, or are suspect.
+    """Handles replicas that cannot write, cannot open their log or are suspect, and followers that suspect the leader.
 
     A resignation with a stale epoch is ignored. The replica resends it after the next metadata change if necessary.
 
@@ -430,6 +475,8 @@ def resign(state: ClusterState, request: ResignRequest) -> ControllerResult:
                 return _mark_offline(state, partition, request.broker_id, request.incarnation)
             case ResignReason.SUSPECT:
                 return mark_suspect(state, partition, request.broker_id)
+            case ResignReason.SUSPECT_LEADER:
+                return replace_suspect_leader(state, partition, request.broker_id)
 
     return _apply_replica_reports(state, request, request.partitions, apply)
 

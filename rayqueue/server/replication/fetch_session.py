@@ -511,7 +511,7 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
         subscription = ReplicaSubscription(self, partition, request)
         result = partition.add_follower(self._identity, request, subscription)
         if isinstance(result, Divergence):
-            self.send_final_part(ReplicatePart(request.subscription, divergence=result))
+            self.send_final_part(ReplicatePart(request.subscription, partition.high_watermark, divergence=result))
             return
         subscription.follower = result
         self.subscriptions[request.subscription] = subscription

@@ -13,6 +13,9 @@ its log is a prefix of the leader's (KIP-101, KIP-279). It never truncates to it
 it may be committed too. Unlike in Kafka, a follower acknowledges explicitly, so it can receive batches ahead of its
 fsync.
 
+A follower never truncates below its high watermark, unless the metadata records an event that explains the loss. It
+keeps its log and reports the leader as suspect instead, and the controller elects another leader.
+
 **Suspect.** A replica that cannot show that its log is complete is suspect. It stops acknowledging and resigns. The
 controller removes it from the ISR and raises the leader epoch, which voids its earlier acknowledgements. Once another
 replica leads, the suspect replica moves its directory to quarantine and replicates from empty. It deletes the
@@ -734,6 +737,7 @@ class Partition:
         if self._fetch_failures and (batches or log.end_offset >= part.high_watermark):
             self._fetch_failures, self._fetch_error = 0, ""
         self._logs_match = True
+        self._adopt_loss_epoch(log)
         self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
         self._leader_log_start = max(self._leader_log_start, part.log_start)
         self._advance_as_follower(log)
@@ -773,15 +777,16 @@ class Partition:
         if min(self._leader_log_start, self.high_watermark) > log.start_offset:
             self.schedule_retention()
 
-    def truncate_to_leader(self, divergence: Divergence) -> None:
+    def truncate_to_leader(self, divergence: Divergence, leader_high_watermark: int) -> None:
         """Removes the part of the log that differs from the leader's, and subscribes again."""
         log = self.log
         assert log is not None and self._following
-        if divergence.epoch == NO_EPOCH:
-            self._rewrite_log(partial(self._reset, log, divergence.offset, divergence.producers))
-            return
-        offset = self._divergence_point(log, divergence)
-        if not 0 <= offset < log.end_offset:
+        offset = divergence.offset if divergence.epoch == NO_EPOCH else self._divergence_point(log, divergence)
+        if not self._may_truncate(log, offset):
+            self._suspect_leader(offset, leader_high_watermark)
+        elif divergence.epoch == NO_EPOCH:
+            self._rewrite_log(partial(self._reset, log, offset, divergence.producers))
+        elif not 0 <= offset < log.end_offset:
             self.fetch_failed(OffsetOutOfRange(f"The leader reported a divergence at {offset}, outside of this log."))
         elif offset >= log.start_offset:
             self._rewrite_log(partial(self._truncate, log, offset))
@@ -789,6 +794,31 @@ class Partition:
             # Records below the start were committed, so the leader stems from an unclean election. Its records there
             # differ from those that were deleted here, and this replica must copy all of them.
             self._rewrite_log(partial(self._reset, log, 0))
+
+    def _may_truncate(self, log: Log, offset: int) -> bool:
+        """Returns whether no record from `offset` on is known to be committed, or the metadata explains their loss."""
+        return offset >= self.high_watermark or self.record.last_loss_epoch > log.loss_epoch
+
+    def _adopt_loss_epoch(self, log: Log) -> None:
+        """Records that the log agrees with the current leader's, so that earlier events explain no further loss."""
+        if log.loss_epoch < self.record.last_loss_epoch:
+            log.loss_epoch = self.record.last_loss_epoch
+            if log.end_offset:
+                self._schedule_flush()
+
+    def _suspect_leader(self, offset: int, leader_high_watermark: int) -> None:
+        """Keeps the committed records from `offset` on, which the leader lacks, and requests another leader."""
+        problem = f"The leader lacks committed offsets {offset} to {self.high_watermark - 1}, which this replica keeps."
+        if leader_high_watermark <= offset:
+            self._controller.resign(Resignation(*self.key, self.leader_epoch, ResignReason.SUSPECT_LEADER))
+        else:
+            # Either choice of a leader would lose acknowledged records, so an operator must make it.
+            problem += (
+                " The leader has committed other records at these offsets. To continue with the leader's records, stop "
+                f"this broker and move {self.directory} to another place. To continue with this replica's records, "
+                "stop the brokers of the other replicas and run an unclean election."
+            )
+        self.fetch_failed(CorruptLog(problem))
 
     def _divergence_point(self, log: Log, divergence: Divergence) -> int:
         epoch, end = _end_of_epoch(log, divergence.epoch)
@@ -1265,6 +1295,7 @@ class Partition:
             self.leader_epoch = record.leader_epoch
             if record.leader == broker_id:
                 self.leader = IsrTracker(broker_id, log.end_offset, self._context.config)
+                self._adopt_loss_epoch(log)
             elif record.leader != NO_LEADER:
                 self._following = True
                 self._start_following()

@@ -123,7 +123,7 @@ class ReplicaFetcher:
             if part.error:
                 partition.fetch_failed(from_code(part.error, part.message))
             elif part.divergence is not None:
-                partition.truncate_to_leader(part.divergence)
+                partition.truncate_to_leader(part.divergence, part.high_watermark)
             elif not part.entries:
                 partition.append_as_follower(part, [])
             elif position >= len(buffers):

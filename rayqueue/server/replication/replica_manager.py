@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from rayqueue._internal.files import FileSystem, storage_errors
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -65,13 +66,36 @@ COUNTER_MODULUS = 1 << 62
 
 # A file name has at most 255 bytes, and a topic name can have 249.
 MAX_TOPIC_NAME_IN_PATH = 150
-_DIRECTORY_NAME = re.compile(r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine)?")
+# The name of a log's directory or marker.
+_LOG_NAME = re.compile(
+    r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine|\.unwritten)?"
+)
 
 
 def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
     """Returns the directory of a replica. The topic id separates a recreated topic from the deleted one."""
     name = f"{topic[:MAX_TOPIC_NAME_IN_PATH]}-{topic_id.hex()}-{partition}"
     return os.path.join(broker_directory, "partitions", name)
+
+
+def stored_logs(files: FileSystem, broker_directory: str) -> list[PartitionKey]:
+    """Returns the partitions whose logs have a marker. Recovery notices if any other file of such a log is missing.
+
+    Raises:
+        StorageError: The markers cannot be listed.
+    """
+    with storage_errors(f"Failed to list the logs in {broker_directory}"):
+        names = _list_markers(files, broker_directory)
+    return [_partition_key(match) for match in map(_LOG_NAME.fullmatch, sorted(names)) if match]
+
+
+def _list_markers(files: FileSystem, broker_directory: str) -> list[str]:
+    any_marker = marker_path(os.path.join(broker_directory, "partitions", "log"))
+    return files.list_directory(os.path.dirname(any_marker)) or []
+
+
+def _partition_key(name: re.Match[str]) -> PartitionKey:
+    return bytes.fromhex(name["topic_id"]), int(name["partition"])
 
 
 class ReplicaManager:
@@ -391,15 +415,14 @@ class ReplicaManager:
 
     def _delete_stray_logs(self, state: ClusterState) -> None:
         """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
-        parent = os.path.join(self._directory, "partitions")
+        files, parent = self.context.files, os.path.join(self._directory, "partitions")
         try:
-            markers = self.context.files.list_directory(os.path.dirname(marker_path(os.path.join(parent, "log"))))
-            names = {*(self.context.files.list_directory(parent) or []), *(markers or [])}
+            names = {*(files.list_directory(parent) or []), *_list_markers(files, self._directory)}
         except OSError as error:
             logger.warning("Failed to list the logs in %s: %s", parent, error)
             return
-        for match in filter(None, map(_DIRECTORY_NAME.fullmatch, sorted(names))):
-            key = bytes.fromhex(match["topic_id"]), int(match["partition"])
+        for match in filter(None, map(_LOG_NAME.fullmatch, sorted(names))):
+            key = _partition_key(match)
             if key not in self._closing and self._is_stray(state, key):
                 self._start_deleting(key, os.path.join(parent, match["log"]))
 

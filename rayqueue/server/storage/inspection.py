@@ -490,6 +490,7 @@ def salvage(plan: SalvagePlan) -> None:
             leader_epochs=epochs,
             high_watermark=old.high_watermark,
             tombstone_horizon=old.tombstone_horizon,
+            loss_epoch=old.loss_epoch,
         )
         write_checkpoint(_files, staging, checkpoint)
         if plan.original is not None and plan.source == directory:

@@ -12,7 +12,8 @@ Files
         00000000000000004181.snapshot   producer state below offset 4181: a CRC32C, then the caller's bytes
         checkpoint                      one line of JSON (`Checkpoint`), then a line with its CRC32C
     <broker directory>/markers/<topic>-<topic id>-<partition>
-                                        marker that distinguishes a lost log from one that was never written
+                                        marker that shows that the log exists. Until the first write, its name
+                                        ends with `.unwritten`. A log without a marker counts as lost.
 
     .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`protocol.batch_header`)
     +-----------------------------------+
@@ -123,6 +124,7 @@ class Log:
         end_offset: The offset of the next record.
         flushed_offset: All records below this offset are durable.
         high_watermark: Assigned by the owner and saved with each checkpoint. It is -1 if it is unknown.
+        loss_epoch: Assigned by the owner and saved by the next flush. See `Checkpoint`.
         generation: Changes when the log is truncated, after which offsets can refer to other records.
         leader_epochs: The (epoch, first offset) pairs in ascending order. The list is replaced and never modified.
         compacted_offset: The log has been compacted below this offset.
@@ -130,7 +132,8 @@ class Log:
         corrupt_offset: The offset that `mark_corrupt` recorded, or None if the log is healthy.
         failed: A write or an fsync has failed, so the content of the files is unknown. All operations raise.
         closed: `close` or `abort` was called.
-        rolled: Set when a segment is closed. The owner clears it, flushes the log and writes a producer snapshot.
+        rolled: Set when a segment is closed, or created after the last checkpoint. The owner clears it, flushes the log
+            and writes a producer snapshot.
         has_buffered_index: Whether `write_index` may have anything to write.
         config: The topic's settings. The owner can assign new ones.
         segments: The segments in offset order. The tuple is replaced as a whole.
@@ -158,6 +161,7 @@ class Log:
         self.end_offset = self.segments[-1].next_offset if self.segments else self.start_offset
         self.flushed_offset = max(checkpoint.recovery_point, self.start_offset)
         self.high_watermark = checkpoint.high_watermark
+        self.loss_epoch = checkpoint.loss_epoch
         self.generation = checkpoint.generation
         self.leader_epochs = recovered.leader_epochs
         self.compacted_offset = checkpoint.compacted_offset
@@ -286,12 +290,13 @@ class Log:
             assert segment is not None
             writes.append((segment, pieces, entries, position, offset))
 
+            is_first_write = self._checkpoint is None
             try:
-                if self._checkpoint is None:
+                if is_first_write:
                     self.files.make_directory(self.directory)
                 for target, data, _, size, _ in writes:
                     target.write(data, size)
-                if self._checkpoint is None:
+                if is_first_write:
                     self._create_checkpoint(offset, now_ms)
             except OSError as error:
                 raise self._undo_append([write[0] for write in writes], error) from error
@@ -303,6 +308,8 @@ class Log:
                 if target is not self.active_segment:
                     self._close_active_segment()
                     self.segments, self.active_segment = (*self.segments, target), target
+                    # Recovery notices the loss of the last segment only if a checkpoint covers it.
+                    self.rolled |= not is_first_write
             self.leader_epochs, self.end_offset, self.has_buffered_index = epochs, offset, True
             if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
                 self._write_index(segment)
@@ -418,7 +425,9 @@ class Log:
         except OSError as error:
             raise (self._write_error if error.errno in (errno.EMFILE, errno.ENFILE) else self._fail)(error) from error
         self.flushed_offset = end
-        if not (new or force_checkpoint or self._bytes_since_checkpoint >= CHECKPOINT_INTERVAL_BYTES):
+        has_new_loss_epoch = self._checkpoint is not None and self._checkpoint.loss_epoch != self.loss_epoch
+        is_due = has_new_loss_epoch or self._bytes_since_checkpoint >= CHECKPOINT_INTERVAL_BYTES
+        if not (new or force_checkpoint or is_due):
             return
         try:
             for segment in segments:
@@ -454,6 +463,7 @@ class Log:
             compacted_offset=self.compacted_offset,
             tombstone_horizon=self.tombstone_horizon,
             corrupt_offset=self.corrupt_offset,
+            loss_epoch=self.loss_epoch,
         )
         checkpoint = msgspec.structs.replace(checkpoint, **changes)
         checkpoint = msgspec.structs.replace(
@@ -1087,6 +1097,7 @@ def delete_log(files: FileSystem, directory: str, marker: str) -> None:
 
 
 def _remove_marker(files: FileSystem, marker: str) -> None:
+    files.remove(marker + checkpoints.UNWRITTEN_SUFFIX)
     if files.size(marker) is not None:
         files.remove(marker)
         files.sync_directory(os.path.dirname(marker))

@@ -25,7 +25,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.files import TEMPORARY_SUFFIX, FileSystem
+from rayqueue._internal.files import RESOURCE_ERRORS, TEMPORARY_SUFFIX, FileSystem
 from rayqueue.errors import CorruptLog
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import ENTRY_SIZE, NO_TIMESTAMP, SPARSE_BATCH, count_valid_entries
@@ -34,6 +34,7 @@ from rayqueue.format.checkpoint import (
     ANY_OFFSET,
     Checkpoint,
     create_marker,
+    create_unwritten_marker,
     named_offsets,
     offset_path,
     read_checkpoint,
@@ -133,10 +134,20 @@ class _Recovery:
     def run(self) -> RecoveredLog:
         names = self._files.list_directory(self._directory)
         if names is None:
-            self._files.remove(self._marker)
+            self._mark_as_unwritten()
             return RecoveredLog(None, [], False, [])
         end = self._scan(names)
         return self._repair(names, end)
+
+    def _mark_as_unwritten(self) -> None:
+        self._files.remove(self._marker)
+        try:
+            create_unwritten_marker(self._files, self._marker)
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRORS:
+                raise
+            # The log is usable. After a restart, it only has to be compared with the logs of the other replicas.
+            logger.warning("Failed to create the marker of the log in %s: %s", self._directory, error)
 
     # The first phase only reads.
 

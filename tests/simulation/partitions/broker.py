@@ -12,7 +12,11 @@ from typing import Any
 import msgspec
 
 from rayqueue.actors.partition_replica import ShutdownState
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
+from rayqueue.format.checkpoint import CHECKPOINT_FILE, marker_path
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.segment import DATA_SUFFIX
 from rayqueue.net import scheduler as net_scheduler
 from rayqueue.net.server import Server
 from rayqueue.protocol.api import Identity
@@ -21,7 +25,7 @@ from rayqueue.protocol.replica import DataDirectory
 from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory
+from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX, Log
 from tests.simulation.framework import Clock, Trace
 from tests.simulation.partitions.checker import Checker
@@ -43,6 +47,8 @@ from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 TOPIC = "t"
 DIRECTORY = "/broker"
 MEMBER_TOKEN = "member"
+# The sets of files that `Broker.lose_files` can remove.
+FILE_LOSSES = ("directory", "log", "marker", "marker and checkpoint", "marker and last segment")
 WALL_CLOCK_START_MS = 1_700_000_000_000
 MAX_STARTUP_US = 60_000
 
@@ -145,6 +151,37 @@ class Broker:
         for replica in self.replicas:
             replica.damaged, replica.start, replica.end = False, 0, 0
 
+    def lose_files(self, index: int, loss: str) -> None:
+        """Removes one of the `FILE_LOSSES` of a partition while the broker is stopped. Each includes the marker."""
+        directory = log_directory(index)
+        names = sorted(self.files.list_directory(directory) or [])
+        segments = [name.removesuffix(DATA_SUFFIX) for name in names if name.endswith(DATA_SUFFIX)]
+        lost_names = {
+            "marker and checkpoint": [CHECKPOINT_FILE],
+            "marker and last segment": [name for name in names if name.startswith(tuple(segments[-1:]))],
+        }
+        paths = [marker_path(directory), *(f"{directory}/{name}" for name in lost_names.get(loss, []))]
+        for path in [*paths, directory] if loss == "log" else paths:
+            if any(self.files.walk(path)):
+                self.files.unlink_durably(path)
+        if loss == "directory":
+            self.files.format(DIRECTORY)
+            self.shutdown_state = ShutdownState()
+        for replica in self.replicas if loss == "directory" else [self.replicas[index]]:
+            replica.lost_in_start, replica.recovering = self.starts, True
+            if loss in ("directory", "log"):
+                replica.damaged, replica.start, replica.end = False, 0, 0
+
+    def shorten_log(self, index: int, end: int) -> None:
+        """Removes the records from `end` on while the broker is stopped, and leaves files that pass every check."""
+        replica, directory = self.replicas[index], log_directory(index)
+        self.files.frozen = False
+        config = TopicConfig.parse({})
+        log = Log.open(self.files, directory, DEFAULT_SCHEMA, config, marker_path(directory), unclean=False)
+        replica.end = log.truncate(end)
+        log.close()
+        replica.shortened = replica.recovering = True
+
     def _end_process(self, reason: str) -> None:
         self.trace.add(self, reason)
         self.process.loop.kill()
@@ -210,9 +247,10 @@ class ReplicaProcess:
         # The manager must ignore metadata from before its registration, which belongs to the previous process.
         manager.apply_metadata(broker.coordinator.state, [], True)
         self.loop.spawn(self._register(broker_registration(broker_id, self.incarnation)))
-        await self._register(
-            RegisterReplicaActor(broker_id, 0, self.incarnation, "host", broker_id, 1, state.unclean, state.incarnation)
-        )
+        registration = RegisterReplicaActor(broker_id, 0, self.incarnation, "host", broker_id, 1)
+        registration.unclean, registration.previous_incarnation = state.unclean, state.incarnation
+        registration.logs = stored_logs(broker.files, DIRECTORY)
+        await self._register(registration)
         self._update_shutdown_state(incarnation=self.incarnation)
         self._send_heartbeat()
 

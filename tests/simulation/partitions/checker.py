@@ -54,6 +54,8 @@ class Replica:
         damaged: A fault has changed the files, and they have not been quarantined.
         lost_in_start: The number of the broker's start in which a power loss may have removed acknowledged records.
             It is reset to 0 when a later process has registered, which informs the controller.
+        shortened: The log has lost records in a way that the replica cannot notice, and has not been complete since.
+            The replica may become the leader, but its followers must keep their records.
         recovering: The replica was damaged or lost records, and has not been a complete member of the ISR since.
     """
 
@@ -64,6 +66,7 @@ class Replica:
     end: int = 0
     damaged: bool = False
     lost_in_start: int = 0
+    shortened: bool = False
     recovering: bool = False
     partition: ObservedPartition | None = None
 
@@ -73,7 +76,7 @@ class Replica:
     @property
     def is_trusted(self) -> bool:
         """Whether the replica must have all records that the controller believes it to have."""
-        return not self.damaged and not self.lost_in_start
+        return not self.damaged and not self.lost_in_start and not self.shortened
 
 
 class History:
@@ -175,7 +178,7 @@ class Checker:
             first = history.leaders.setdefault(partition.leader_epoch, partition.incarnation)
             assert first == partition.incarnation, f"{first} and {partition.incarnation} led in the same epoch."
             history.inherited[partition.leader_epoch] = replica.records[: replica.end]
-            if is_current:
+            if is_current and not replica.shortened:
                 self._check_complete(replica, "leads")
         if is_current:
             assert leader.maximal_isr.issuperset(record.isr), (
@@ -216,6 +219,7 @@ class Checker:
     def _check_isr(self, record: PartitionRecord) -> None:
         for broker_id in record.isr:
             replica = self.replicas[broker_id, record.partition]
+            replica.shortened = replica.shortened and not self.is_complete(replica)
             if replica.is_trusted:
                 self._check_complete(replica, "is in the ISR")
                 replica.recovering = False

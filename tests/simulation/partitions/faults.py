@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from rayqueue.errors import RayQueueError
+from rayqueue.format.checkpoint import read_checkpoint
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
     ElectLeadersRequest,
@@ -20,7 +21,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.replica import DELETE_RECORDS, DeleteRecordsQuery, DeleteRecordsRequest
 from tests.simulation.framework import Injected, between
-from tests.simulation.partitions.broker import MAX_STARTUP_US, TOPIC, Broker, log_directory
+from tests.simulation.partitions.broker import FILE_LOSSES, MAX_STARTUP_US, TOPIC, Broker, log_directory
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
 from tests.simulation.partitions.file_system import File
 from tests.simulation.partitions.world import REPLICATION_FACTOR, World
@@ -46,6 +47,8 @@ KINDS = (
     "failing disk",
     "damaged file",
     "damage while stopped",
+    "lost files",
+    "shortened log",
     "clock step",
     "delete records",
     "settings change",
@@ -117,9 +120,15 @@ class Faults:
             return False
         return all({*record.isr, *record.elr} - {victim.broker_id} for record in self._coordinator.partitions)
 
+    def _has_shortened_log(self) -> bool:
+        """Returns whether a log is shortened. An election by log end would then accept the loss of its records."""
+        return any(replica.shortened for broker in self._brokers for replica in broker.replicas)
+
     def _try_power_loss(self, victim: Broker) -> bool:
         # Recovery cannot distinguish damage near the end of a log from the torn tail that a power loss leaves.
         is_harmless = self._flushes_every_record and not any(replica.damaged for replica in victim.replicas)
+        if self._has_shortened_log():
+            return False
         allowed = is_harmless or self._may_lose_records(victim)
         if allowed:
             victim.lose_power(may_lose_acknowledged=not self._flushes_every_record)
@@ -333,8 +342,63 @@ class Faults:
             return None
         for broker in self._brokers:
             broker.kill()
-            broker.restart_soon(self._random.choice((2_000, 50_000, 2_000_000)))
+        self._start_in_random_order()
         return Injected(f"kill all and {injected.text}", self._world.start_brokers, injected.proof)
+
+    def _start_in_random_order(self) -> None:
+        for broker in self._brokers:
+            broker.restart_soon(self._random.choice((2_000, 50_000, 2_000_000)))
+
+    def lost_files(self, victim: Broker) -> Injected | None:
+        """Kills all brokers, and removes files together with the marker by which recovery would miss them."""
+        if not self._may_lose_records(victim):
+            return None
+        for broker in self._brokers:
+            broker.kill()
+        index, loss = self._random.randrange(len(victim.replicas)), self._random.choice(FILE_LOSSES)
+        victim.lose_files(index, loss)
+        self._start_in_random_order()
+        text = f"kill all and remove the {loss} of partition {index} on {victim}"
+        return Injected(text, self._world.start_brokers, lambda: "removed")
+
+    def shortened_log(self, victim: Broker) -> Injected:
+        """Stops all brokers cleanly, and removes records that the followers know as committed from a leader's log."""
+        world, index = self._world, self._random.randrange(len(victim.replicas))
+        shortened: list[str] = []
+
+        async def run() -> None:
+            processes = [broker.process for broker in self._brokers if broker.alive]
+            for process in processes:
+                process.loop.spawn(process.stop())
+            await _until(lambda: not any(process.loop.alive for process in processes))
+            self._start_in_random_order()
+            if not (ends := self._noticeable_ends(index)):
+                return
+            leader, end = world.brokers[self._coordinator.partitions[index].leader], self._random.choice(ends)
+            leader.shorten_log(index, end)
+            shortened.append(f"{leader} ends at offset {end}")
+            # Clients would notice the missing records until the leader is replaced.
+            clients = [client.name for client in (*world.producers, *world.consumers)]
+            reconnect = self._network.cut(between([leader.broker_id], clients))
+            await _until(lambda: not leader.replicas[index].shortened)
+            reconnect()
+
+        world.loop.spawn(run())
+        return Injected(f"stop all and shorten partition {index}", world.start_brokers, lambda: "".join(shortened))
+
+    def _noticeable_ends(self, index: int) -> range:
+        """Returns the ends to which the stopped leader's log can be shortened, such that every follower notices it."""
+        record = self._coordinator.partitions[index]
+        replicas = [self._world.brokers[broker_id] for broker_id in record.replicas]
+        is_intact = not any(replica.recovering for broker in self._brokers for replica in broker.replicas)
+        is_stopped = all(not broker.alive and broker.shutdown_state.stopped for broker in replicas)
+        if not is_intact or not is_stopped or record.leader not in record.isr or len(record.isr) < len(replicas):
+            return range(0)
+        files = self._world.brokers[record.leader].files
+        checkpoints = [read_checkpoint(broker.files, log_directory(index)) for broker in replicas]
+        if None in checkpoints or files.full or files.has_io_error or files.will_crash:
+            return range(0)
+        return range(max(one.log_start_offset for one in checkpoints), min(one.high_watermark for one in checkpoints))
 
     def clock_step(self, victim: Broker) -> Injected:
         step_ms = self._random.choice((-3_600_000, -5_000, 5_000, 86_400_000))

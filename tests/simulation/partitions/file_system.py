@@ -114,6 +114,11 @@ class SimulatedFiles:
         """Calls `crash` in the middle of a later change. If that freezes the files, the change is not completed."""
         self._changes_until_crash, self._crash = changes, crash
 
+    @property
+    def will_crash(self) -> bool:
+        """Whether a crash from `crash_after` is pending."""
+        return self._crash is not None
+
     def write_back(self) -> None:
         """Makes everything durable, as the kernel does after some time."""
         for _, node in self.walk():

@@ -81,7 +81,7 @@ class _EndedSubscription:
         if self._partition._logs_match and batches:
             self._partition.append_as_follower(replace(part, high_watermark=0), batches)
 
-    def fetch_failed(self, reason: Any) -> None:
+    def fetch_failed(self, *reason: Any) -> None:
         pass
 
     truncate_to_leader = fetch_failed
@@ -95,6 +95,10 @@ def compare_only_offsets(self: Partition, log: Log, offset: int, last_epoch: int
     """The leader does not notice that it lacks the follower's last epoch (KIP-279)."""
     divergence = _find_divergence(self, log, offset, last_epoch)
     return None if divergence and divergence.epoch >= 0 and divergence.offset >= offset else divergence
+
+
+def truncate_committed_records(self: Partition, log: Log, offset: int) -> bool:
+    return True
 
 
 def ignore_tombstone_horizon(self: Partition, part: ReplicatePart, batches: list[LogBatch]) -> None:
@@ -170,6 +174,7 @@ MUTANTS: Mutants = {
     "truncation by high watermark": (Partition, "_start_following", truncate_to_high_watermark),
     "no epoch check on a follower": (ReplicaFetcher, "unsubscribe", accept_batches_of_old_leader),
     "divergence in a missing epoch": (Partition, "_find_divergence", compare_only_offsets),
+    "committed records truncated": (Partition, "_may_truncate", truncate_committed_records),
     "tombstone horizon ignored": (Partition, "append_as_follower", ignore_tombstone_horizon),
     "skipped fsync": (Partition, "_update_durable_offset", skip_fsync),
     "old epoch resumed": (ReplicaManager, "_is_registered", resume_old_epoch),
@@ -181,5 +186,6 @@ MUTANTS: Mutants = {
     "ISR member of any incarnation": (partitions, "_check_isr_member", accept_any_isr_member),
     "eligible forever": (partitions, "_next_elr", stay_eligible_forever),
     "logs not compared": (partitions, "elect_by_log_end", elect_first_to_return),
+    "replica without a log leads": (partitions, "on_restart_without_log", partitions.on_clean_restart),
     "suspect replica stays eligible": (partitions, "mark_suspect", keep_suspect_eligible),
 }

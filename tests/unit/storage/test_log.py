@@ -40,11 +40,11 @@ from tests.unit.storage.harness import (
 # Appending and reading
 
 
-def test_new_log_creates_no_files_until_the_first_append(broker: Path, directory: Path) -> None:
+def test_new_log_creates_only_a_marker_until_the_first_append(broker: Path, directory: Path) -> None:
     log = open_log(directory)
     assert (log.start_offset, log.end_offset, log.flush(), log.read(0, 1, NO_LIMIT)) == (0, 0, 0, None)
     log.close()
-    assert not list(broker.iterdir())
+    assert [path.suffix for path in broker.glob("*/*")] == [".unwritten"]
 
 
 def test_segments_are_plain_arrow_streams_within_the_size_limit(directory: Path) -> None:
