@@ -43,7 +43,7 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
-from rayqueue.health.disk_probe import DiskProbe
+from rayqueue.health.disk_probe import CheckRoom, DiskProbe
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server, allocate_lazily
 from rayqueue.protocol.api import Api, Empty, Identity
@@ -384,10 +384,10 @@ class Actor(ABC, Generic[Options]):
                 self.listener.close()
                 raise
 
-    def probe_disk(self, files: FileSystem, name: str) -> None:
+    def probe_disk(self, files: FileSystem, name: str, check_room: CheckRoom | None = None) -> None:
         """Starts `disk_probe` on a file in the actor's directory. The caller must hold the actor's lock."""
         path = str(self.options.directory / name)
-        self.spawn(self.disk_probe.run(files, path, lambda: self.options.config.log_io_timeout_ms / 1000))
+        self.spawn(self.disk_probe.run(files, path, lambda: self.options.config.log_io_timeout_ms / 1000, check_room))
 
     def halt(self, error: RayQueueError) -> None:
         """Stops serving permanently and reports why. The process keeps its lock, because a restart would not help."""

@@ -117,13 +117,14 @@ class PartitionReplica(BrokerActor):
             self.incarnation,
             options.config,
             self._files,
+            str(options.directory),
             on_write_failure=self.disk_probe.write_failed,
         )
         manager = self.manager = ReplicaManager(
-            context, str(options.directory), self.slot, self.connector, self.coordinator.call, self._on_log_failure
+            context, self.slot, self.connector, self.coordinator.call, self._on_log_failure
         )
         manager.unclean_start = state.unclean
-        self.probe_disk(self._files, f"probe-{self.slot}")
+        self.probe_disk(self._files, f"probe-{self.slot}", context.disk_space.check_room)
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         self._serve_kafka_clients(manager)

@@ -13,7 +13,7 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterator, Sequence
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from rayqueue.errors import StorageError
 
@@ -27,12 +27,22 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 RESOURCE_ERRORS = NO_SPACE | {errno.EMFILE, errno.ENFILE}
 # The suffix of a file that will replace another one. Recovery removes such files.
 TEMPORARY_SUFFIX = ".tmp"
+# The largest share of a disk that `log.disk.reserved.bytes` can reserve. Preallocation never takes from this share.
+MAX_RESERVE_SHARE = 0.1
 
+_UNLIMITED_BYTES = 1 << 62
 _IOV_MAX = 1024
 _FALLOC_FL_KEEP_SIZE = 1
 _fallocate = getattr(ctypes.CDLL(None), "fallocate", None)  # Only Linux has it.
 if _fallocate is not None:
     _fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+
+
+class Space(NamedTuple):
+    """The bytes of a file system that this user can still write, and its size in bytes."""
+
+    free: int
+    total: int
 
 
 class AppendFile:
@@ -99,6 +109,9 @@ class FileSystem(Protocol):
     def size(self, path: str) -> int | None:
         """Returns the size of a file in bytes, or None if it does not exist."""
 
+    def space(self, path: str) -> Space:
+        """Returns the space of the file system that has an existing path."""
+
     def modified_ms(self, path: str) -> int:
         """Returns the modification time of a file, in milliseconds since the epoch."""
 
@@ -134,8 +147,10 @@ class OsFiles:
 
     def reserve(self, file: AppendFile, end: int) -> None:
         if _fallocate is not None and end > file.reserved:
-            # This fails on a full disk and on some file systems. The writes then allocate their space themselves.
-            _fallocate(file.fd, _FALLOC_FL_KEEP_SIZE, file.reserved, end - file.reserved)
+            space, length = _space(os.fstatvfs(file.fd)), end - file.reserved
+            if space.free - length >= space.total * MAX_RESERVE_SHARE:
+                # This fails on some file systems. The writes then allocate their space themselves.
+                _fallocate(file.fd, _FALLOC_FL_KEEP_SIZE, file.reserved, length)
             file.reserved = end
 
     def truncate(self, file: AppendFile, size: int) -> None:
@@ -194,6 +209,9 @@ class OsFiles:
         except FileNotFoundError:
             return None
 
+    def space(self, path: str) -> Space:
+        return _space(os.statvfs(path))
+
     def modified_ms(self, path: str) -> int:
         return os.stat(path).st_mtime_ns // 1_000_000
 
@@ -203,6 +221,12 @@ class OsFiles:
             return read_at(fd, position, max(0, os.fstat(fd).st_size - position) if length < 0 else length)
         finally:
             os.close(fd)
+
+
+def _space(status: os.statvfs_result) -> Space:
+    if not status.f_blocks:  # Some file systems have no fixed size.
+        return Space(_UNLIMITED_BYTES, _UNLIMITED_BYTES)
+    return Space(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
 
 def read_at(fd: int, position: int, length: int) -> bytes:

@@ -69,6 +69,12 @@ class BrokerConfig(Config, kind="broker"):
     log_retention_check_interval_ms: int = setting(
         5_000, milliseconds(10), "Interval at which retention and compaction check for work, in milliseconds."
     )
+    log_disk_reserved_bytes: int = setting(
+        256 << 20,
+        byte_size(1 << 20),
+        "Disk space that the records of user topics leave free, in bytes. Metadata, consumer groups and the deletion "
+        "of records use it when the disk is otherwise full. At most a tenth of the disk is reserved.",
+    )
     num_replica_actors: int | None = setting(
         None,
         optional(integer(1, 256)),

@@ -13,11 +13,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from rayqueue._internal.files import FileSystem
+from rayqueue.errors import StorageError
 
 INTERVAL_S = 1.0
 MIN_PROBE_BYTES = 4096
 # The time for which a stopping process waits for a probe that is still running.
 STOP_WAIT_S = 1.0
+
+# Raises `StorageError` if an append of that many bytes would be rejected although the disk could take it.
+CheckRoom = Callable[[int], object]
 
 _ZEROS = memoryview(bytes(64 << 10))
 
@@ -38,13 +42,16 @@ class DiskProbe:
         self._needed_bytes = max(self._needed_bytes, size)
         self.problem = self.problem or reason
 
-    async def run(self, files: FileSystem, path: str, timeout_s: Callable[[], float]) -> None:
+    async def run(
+        self, files: FileSystem, path: str, timeout_s: Callable[[], float], check_room: CheckRoom | None = None
+    ) -> None:
         """Probes until it is cancelled.
 
         Args:
             files: The file system.
             path: The file to write. No other process may use it.
             timeout_s: Returns the time after which a write counts as hanging.
+            check_room: The check that precedes the appends of this process, if there is one.
         """
         loop = asyncio.get_running_loop()
         # With its own thread, a probe that hangs delays no other work.
@@ -52,7 +59,7 @@ class DiskProbe:
         try:
             while True:
                 size = self._needed_bytes
-                probe = loop.run_in_executor(thread, _write, files, path, max(size, MIN_PROBE_BYTES))
+                probe = loop.run_in_executor(thread, _write, files, path, max(size, MIN_PROBE_BYTES), check_room)
                 if not (await asyncio.wait([probe], timeout=timeout_s()))[0]:
                     self.problem = f"A write to {os.path.dirname(path)} has taken longer than log.io.timeout.ms."
                     await asyncio.wait([probe])
@@ -66,16 +73,20 @@ class DiskProbe:
             await asyncio.wait([probe], timeout=STOP_WAIT_S)
 
 
-def _write(files: FileSystem, path: str, size: int) -> str:
+def _write(files: FileSystem, path: str, size: int, check_room: CheckRoom | None) -> str:
     """Writes at least `size` bytes and removes them again. Returns the reason for a failure, or ""."""
     chunk = _ZEROS[:size]
     count = -(-size // len(chunk))
     try:
+        if check_room is not None:
+            check_room(size)
         file = files.open_append(path)
         try:
             files.append(file, [chunk] * count, len(chunk) * count)
         finally:
             files.truncate(file, 0)
+    except StorageError as error:
+        return str(error)
     except OSError as error:
         return f"Failed to write to {os.path.dirname(path)}: {error.strerror}."
     return ""

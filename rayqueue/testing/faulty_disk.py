@@ -8,7 +8,11 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from rayqueue._internal.files import AppendFile, OsFiles, Piece
+from rayqueue._internal.files import TEMPORARY_SUFFIX, AppendFile, OsFiles, Piece, Space
+from rayqueue.config.names import INTERNAL_TOPICS
+
+# The free space that a full disk reports. It is less than the default of `log.disk.reserved.bytes`.
+RESERVE_BYTES = 64 << 20
 
 
 class FaultyDisk(OsFiles):
@@ -22,7 +26,10 @@ class FaultyDisk(OsFiles):
 
     @contextmanager
     def failing(self, code: int) -> Iterator[None]:
-        """Makes writes fail with the given errno. With EIO, fsync fails too."""
+        """Makes writes fail with the given errno. With EIO, fsync fails too.
+
+        With ENOSPC, the disk is full except for its reserve, which internal topics and temporary copies can use.
+        """
         self._errno = code
         try:
             yield
@@ -42,7 +49,8 @@ class FaultyDisk(OsFiles):
     def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
         if self._writes_hang:
             self._responsive.wait()
-        if code := self._errno:
+        code = self._errno
+        if code and not (code == errno.ENOSPC and _may_use_reserve(file.path)):
             raise OSError(code, os.strerror(code), file.path)
         return super().write(file, pieces)
 
@@ -51,3 +59,12 @@ class FaultyDisk(OsFiles):
         if self._errno == errno.EIO:
             raise OSError(errno.EIO, os.strerror(errno.EIO), file.path)
         super().sync(file)
+
+    def space(self, path: str) -> Space:
+        free, total = super().space(path)
+        return Space(min(free, RESERVE_BYTES, total // 20) if self._errno == errno.ENOSPC else free, total)
+
+
+def _may_use_reserve(path: str) -> bool:
+    names = os.path.basename(path), os.path.basename(os.path.dirname(path))  # A marker is named like its log.
+    return path.endswith(TEMPORARY_SUFFIX) or any(name.startswith(tuple(INTERNAL_TOPICS)) for name in names)

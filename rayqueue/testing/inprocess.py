@@ -270,7 +270,11 @@ class InProcessCluster:
     # Disk faults
 
     def full_disk(self, broker_id: int) -> AbstractContextManager[None]:
-        """Makes every write to a broker's partitions fail with `ENOSPC` for the duration of a `with` block."""
+        """Makes a broker's disk full for the duration of a `with` block, so that appends to user topics fail.
+
+        As on a real disk, consumer groups, changes of the metadata and the deletion of records keep working. The disk
+        stays full until the block ends, even if you delete records.
+        """
         return self._disks[broker_id].failing(errno.ENOSPC)
 
     def failing_disk(self, broker_id: int) -> AbstractContextManager[None]:

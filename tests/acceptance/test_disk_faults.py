@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
+from contextlib import closing
+
 import pytest
 
 from rayqueue import errors
-from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, Env, continuous_traffic
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import TIMEOUT, Env, continuous_traffic, take
 
 
 @pytest.mark.parametrize("fault", ["full_disk", "failing_disk"])
@@ -86,6 +89,50 @@ def test_full_disk_of_the_only_replica_raises_storage_error_until_there_is_space
         producer.produce(topic, b"0").result(TIMEOUT)
     producer.produce(topic, b"1").result(TIMEOUT)
     assert single.read_numbers(topic) == [1]
+
+
+@pytest.mark.parametrize("action", ["retention", "delete_records"])
+def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(start_cluster, action):
+    env = start_cluster(config={"log.retention.check.interval.ms": 50})
+    topic = env.topic()
+    env.fill_batches(topic, 20, size=1000)
+    with env.cluster.full_disk(0):
+        if action == "retention":
+            env.admin.alter_topic_config(topic, {"retention.records": 5})
+        else:
+            env.admin.delete_records({(topic, 0): 15})
+        wait_until(lambda: [int(path.stem) for path in env.cluster.segment_files(0, topic)] == [15])
+        assert env.read_numbers(topic) == list(range(15, 20))
+
+
+def test_groups_and_metadata_work_on_a_full_disk(single: Env):
+    topic = single.topic()
+    single.fill(topic, 3)
+    with single.cluster.full_disk(0):
+        consumer = single.consumer(topic, group_id="readers", auto_offset_reset="earliest")
+        take(consumer, 3)
+        consumer.commit()
+        single.admin.create_topic("new")
+        assert list(single.admin.list_group_offsets("readers").values()) == [3]
+
+
+@pytest.mark.parametrize("lost", ["log", "directory"])
+def test_leader_that_lost_its_files_during_a_restart_copies_them_again(start_cluster, lost):
+    env = start_cluster(brokers=3)
+    topic = env.topic()
+    env.fill_batches(topic, 10)
+    victim = env.leader(topic)
+    env.cluster.stop()
+    directory = env.cluster.data_dir / str(victim)
+    for path in [directory] if lost == "directory" else list(directory.glob(f"*/{topic}-*")):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    with InProcessCluster(env.cluster.data_dir, brokers=0) as cluster:
+        for broker_id in sorted(range(3), key=lambda one: one != victim):
+            cluster.start_broker(broker_id)
+        with closing(Env(cluster)) as restarted:
+            restarted.wait_for_isr(topic)
+            restarted.move_leader(topic, victim)
+            assert restarted.read_numbers(topic) == list(range(10))
 
 
 def test_replica_that_starts_on_a_full_disk_serves_once_there_is_space(start_cluster):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
@@ -46,6 +47,23 @@ def test_delete_records_advances_the_log_start(env: Env):
     assert env.read_numbers(topic) == [7, 8, 9]
     assert env.admin.delete_records([TopicPartition(topic, 0, 8)]) == {first: 8}
     assert env.admin.delete_records([(topic, 0, 9)]) == {first: 9}
+
+
+def test_each_deletion_is_logged_with_its_offsets_and_its_reason(start_cluster, caplog):
+    env = start_cluster(config=FREQUENT_CHECKS)
+    topic = env.topic()
+    env.fill_batches(topic, 10)
+
+    def deletions() -> list[str]:
+        return [message for message in caplog.messages if f"{topic}-0" in message and "Deleted" in message]
+
+    with caplog.at_level(logging.INFO, "rayqueue.server.replication.partition"):
+        env.admin.delete_records({(topic, 0): 4})
+        env.admin.alter_topic_config(topic, {"retention.ms": 1})
+        wait_until(lambda: len(deletions()) == 2)
+    requested, expired = deletions()
+    assert "0 to 3" in requested and "delete_records" in requested
+    assert "4 to 9" in expired and "retention.ms=1" in expired
 
 
 def test_delete_records_rejects_invalid_arguments(env: Env):

@@ -15,6 +15,7 @@ from rayqueue._internal.files import FileSystem
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.server.replication.client_reads import ClientReadQueue
+from rayqueue.server.storage.disk_space import DiskSpace
 
 T = TypeVar("T")
 
@@ -80,10 +81,12 @@ class ReplicaContext:
         incarnation: The id of this process.
         config: The cluster's settings.
         files: The file system of the logs.
+        directory: The broker's directory.
         wall_clock: Returns the time since the epoch, in seconds.
         on_write_failure: Called with the size in bytes and the error message of each append that the disk rejects.
 
     Attributes:
+        disk_space: The free space of the broker's disk.
         throttle: The limit for replicas that a reassignment is adding, or None.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
@@ -95,6 +98,7 @@ class ReplicaContext:
         incarnation: str,
         config: BrokerConfig,
         files: FileSystem,
+        directory: str,
         wall_clock: Callable[[], float] = time.time,
         on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
     ) -> None:
@@ -102,6 +106,8 @@ class ReplicaContext:
         self.incarnation = incarnation
         self.config = config
         self.files = files
+        self.directory = directory
+        self.disk_space = DiskSpace(files, directory, lambda: self.config.log_disk_reserved_bytes)
         self.wall_clock = wall_clock
         self.on_write_failure = on_write_failure
         self.loop = asyncio.get_running_loop()
@@ -122,6 +128,7 @@ class ReplicaContext:
         self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
         self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
+        self.copy_slot = asyncio.Lock()  # A full disk has room for the copy of only one segment.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
         self._deferred_work_scheduled = False
         self._ticking: dict[Callable[[float], bool], None] = {}

@@ -78,6 +78,7 @@ from rayqueue.server.replication.log_validator import LogValidator, ValidatedBat
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.storage.cleaner import KeyColumns
 from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
+from rayqueue.server.storage.retention import find_expired
 
 logger = logging.getLogger(__name__)
 
@@ -683,7 +684,7 @@ class Partition:
     def _stop_fetching(self) -> None:
         self._fetcher.unsubscribe(self)
         self._logs_match, self._acked_offset = False, UNKNOWN_OFFSET
-        self._leader_high_watermark = self._leader_log_start = 0
+        self._leader_high_watermark = 0
         if self._fetch_timer is not None:
             self._fetch_timer.cancel()
             self._fetch_timer = None
@@ -732,10 +733,15 @@ class Partition:
             try:
                 self._append_replicated(log, batches)
             except (StorageError, OffsetOutOfRange) as error:
+                if isinstance(error, StorageError) and not log.failed:
+                    self._adopt_watermarks(log, part)  # They allow a follower with a full disk to delete records.
                 self._follower_write_failed(log, error)
                 return
         if self._fetch_failures and (batches or log.end_offset >= part.high_watermark):
             self._fetch_failures, self._fetch_error = 0, ""
+        self._adopt_watermarks(log, part)
+
+    def _adopt_watermarks(self, log: Log, part: ReplicatePart) -> None:
         self._logs_match = True
         self._adopt_loss_epoch(log)
         self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
@@ -883,14 +889,18 @@ class Partition:
 
     def _append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
         """Appends batches that the producer states already include, and returns their index entries."""
+        context, config = self._context, self.config
+        size = 0
+        for batch in batches:
+            size += len(batch.metadata) + len(batch.body)
         try:
+            if self.topic.name not in INTERNAL_TOPICS:
+                context.disk_space.claim(size)
             entries = log.append(batches, wall_ms)
         except StorageError as error:
             self.producers.truncate(log.end_offset)
-            size = sum(len(batch.metadata) + len(batch.body) for batch in batches)
-            self._context.on_write_failure(size, str(error))
+            context.on_write_failure(size, str(error))
             raise
-        context, config = self._context, self.config
         context.defer(context.cleanups, self._after_sends)
         if log.end_offset - log.flushed_offset >= config.flush_messages:
             self._required_flush_offset = log.end_offset
@@ -1093,19 +1103,38 @@ class Partition:
             if log is None or not self._is_usable(log) or self._busy:
                 return
             try:
-                offset = await self._on_disk(log.retention_offset, self._wall_ms(), self.high_watermark)
-                await self._delete_before(log, max(offset, min(self._leader_log_start, self.high_watermark)))
+                by_batch = self._context.disk_space.is_low()
+                expiry = await self._on_disk(find_expired, log, self._wall_ms(), self.high_watermark, by_batch)
+                leader_start = min(self._leader_log_start, self.high_watermark)
+                if leader_start > expiry.offset:
+                    await self._delete_before(log, leader_start, "the leader has deleted them")
+                else:
+                    await self._delete_before(log, expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
+                await self._trim_if_disk_is_low(log)
             except (CorruptRecord, CorruptLog) as error:
                 self._become_suspect(str(error), getattr(error, "offset", None) or log.start_offset)
             except StorageError as error:
                 self.handle_disk_error(log, "delete old records", error)
 
-    async def _delete_before(self, log: Log, offset: int) -> None:
-        if offset <= log.start_offset:
+    async def _trim_if_disk_is_low(self, log: Log) -> None:
+        """Frees the space of deleted records whose segment also has later ones."""
+        disk_space = self._context.disk_space
+        if self.suspect or not log.starts_within_segment or not disk_space.is_low():
+            return
+        async with self._context.copy_slot:
+            freed = await self._on_disk(log.trim_first_segment, disk_space.room_for_copy())
+        if freed:
+            logger.info("Freed %d bytes of deleted records in the first segment of partition %s", freed, self)
+            self._context.defer(self._context.cleanups, self._after_sends)
+
+    async def _delete_before(self, log: Log, offset: int, reason: str) -> None:
+        old_start = log.start_offset
+        if offset <= old_start:
             return
         # Without this snapshot, a retry of a deleted batch would not be recognized after a restart.
         await self._save_producers(log, offset, durable=True)
         await self._on_disk(log.delete_before, offset)
+        logger.info("Deleted offsets %d to %d of partition %s, because %s", old_start, offset - 1, self, reason)
         self._update_durable_offset(log)
         if self._logs_match:
             self._fetcher.acknowledge(self, self._acked_offset)
@@ -1149,7 +1178,8 @@ class Partition:
         async with self._context.deletion_slots, self._log_lock:
             try:
                 if self.leader is leader:
-                    await self._delete_before(log, offset)
+                    await self._delete_before(log, offset, f"a client called delete_records with offset {offset}")
+                    self.schedule_retention()  # On a full disk, it also frees the deleted part of a segment.
             except RayQueueError as error:
                 self.handle_disk_error(log, "delete records", error)
                 return error
@@ -1320,7 +1350,7 @@ class Partition:
     def _end_role(self) -> None:
         leader, self.leader = self.leader, None
         if self._following:
-            self._following = False
+            self._following, self._leader_log_start = False, 0
             self._stop_fetching()
             self._fetch_failures, self._fetch_error = 0, ""
         if leader is not None:
@@ -1398,6 +1428,7 @@ class Partition:
         directory = self.directory
         log = Log.open(self._context.files, directory, self.topic.schema, config, marker_path(directory), unclean)
         try:
+            log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
             if config.flush_messages == 1:
                 # The previous process may have died before its fsync. A retry of such a batch is acknowledged as a
                 # duplicate, so the batch must be durable first.

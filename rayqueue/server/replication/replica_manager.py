@@ -13,7 +13,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 
 from rayqueue._internal.files import FileSystem, storage_errors
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -53,6 +53,7 @@ from rayqueue.server.replication.partition import Assignment, DelayedProduce, Pa
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
 from rayqueue.server.storage.cleaner import LogCleaner, key_columns, needs_cleaning
 from rayqueue.server.storage.log import Log, delete_log, marker_path
+from rayqueue.server.storage.retention import find_expired
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +107,6 @@ class ReplicaManager:
 
     Args:
         context: The services of this process.
-        directory: The broker's directory.
         slot: The number of this replica actor within its broker.
         connector: Opens connections to other leaders.
         call_controller: Sends a request to the active coordinator.
@@ -121,7 +121,6 @@ class ReplicaManager:
     def __init__(
         self,
         context: ReplicaContext,
-        directory: str,
         slot: int,
         connector: Connector,
         call_controller: CallController,
@@ -130,7 +129,6 @@ class ReplicaManager:
         self.context = context
         self.partitions: dict[PartitionKey, Partition] = {}
         self.unclean_start = True
-        self._directory = directory
         self._slot = slot
         self._controller = ControllerChannel(context, slot, call_controller)
         self._fetchers = ReplicaFetcherManager(context, connector)
@@ -143,6 +141,7 @@ class ReplicaManager:
         self._closing: dict[PartitionKey, asyncio.Task[bool]] = {}
         self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed.
         self._cleaning: asyncio.Task[None] | None = None
+        self._cleaning_user_topic = False
         self._cleaner_retry_s: dict[Partition, float] = {}
         self._cleaner_bucket = TokenBucket(context.config.log_cleaner_io_max_bytes_per_second, time.monotonic)
         seed = random.Random(context.incarnation)
@@ -363,7 +362,7 @@ class ReplicaManager:
         if key in self.partitions:
             self.partitions[key].update(assignment)
             return
-        directory = partition_directory(self._directory, topic.name, *key)
+        directory = partition_directory(self.context.directory, topic.name, *key)
         self._undeleted.pop(key, None)
         partition = self.partitions[key] = Partition(
             self.context,
@@ -415,9 +414,9 @@ class ReplicaManager:
 
     def _delete_stray_logs(self, state: ClusterState) -> None:
         """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
-        files, parent = self.context.files, os.path.join(self._directory, "partitions")
+        files, parent = self.context.files, os.path.join(self.context.directory, "partitions")
         try:
-            names = {*(files.list_directory(parent) or []), *_list_markers(files, self._directory)}
+            names = {*(files.list_directory(parent) or []), *_list_markers(files, self.context.directory)}
         except OSError as error:
             logger.warning("Failed to list the logs in %s: %s", parent, error)
             return
@@ -460,8 +459,7 @@ class ReplicaManager:
                 step = partitions[start : start + PARTITIONS_PER_STEP]
                 for partition in step:
                     partition.run_periodic_tasks()
-                wall_ms = int(context.wall_clock() * 1000)
-                for partition in await context.loop.run_in_executor(context.read_pool, _retention_due, step, wall_ms):
+                for partition in await context.loop.run_in_executor(context.read_pool, _retention_due, context, step):
                     partition.schedule_retention()
             if self._cleaning is None or self._cleaning.done():
                 self._cleaning = context.spawn(self._clean_logs(partitions))
@@ -475,6 +473,7 @@ class ReplicaManager:
                 continue
             if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
                 continue
+            self._cleaning_user_topic = partition.topic.name not in INTERNAL_TOPICS
             producer_ids = frozenset(partition.producers.entries)
             clean = partial(
                 self._cleaner.clean,
@@ -504,7 +503,9 @@ class ReplicaManager:
                 logger.info("Checked partition %s after the failed compaction: %s", partition, result)
 
     def _throttle_cleaner(self, size: int) -> None:
-        """Limits the cleaner to `log.cleaner.io.max.bytes.per.second`. This runs on the cleaner's thread."""
+        """Limits the cleaner's rate and its use of the disk's reserve. This runs on the cleaner's thread."""
+        if self._cleaning_user_topic:
+            self.context.disk_space.check_room_for_compaction()
         self._cleaner_bucket.bytes_per_s = self.context.config.log_cleaner_io_max_bytes_per_second
         self._cleaner_bucket.take(size)
         time.sleep(self._cleaner_bucket.delay_s())
@@ -566,15 +567,17 @@ def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoi
     return endpoints
 
 
-def _retention_due(partitions: Iterable[Partition], wall_ms: int) -> list[Partition]:
+def _retention_due(context: ReplicaContext, partitions: Iterable[Partition]) -> list[Partition]:
     """Returns the partitions that may have records to delete. This runs on the read pool and changes nothing."""
-    due = []
+    due, wall_ms = [], int(context.wall_clock() * 1000)
+    is_disk_low = cache(context.disk_space.is_low)
     for partition in partitions:
         log = partition.log
         if log is None or log.failed or log.start_offset == log.end_offset:
             continue
         try:
-            if log.retention_offset(wall_ms, partition.high_watermark) > log.start_offset:
+            expiry = find_expired(log, wall_ms, partition.high_watermark, by_batch=is_disk_low())
+            if expiry.offset > log.start_offset or (is_disk_low() and log.starts_within_segment):
                 due.append(partition)
         except RayQueueError:
             due.append(partition)  # The partition repeats the check while it holds its lock, and handles the error.

@@ -49,6 +49,7 @@ import errno
 import functools
 import logging
 import os
+import sys
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -86,6 +87,7 @@ from rayqueue.format.segment import (
     SplitPoints,
     schema_message,
 )
+from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 
 __all__ = [
@@ -108,6 +110,8 @@ DELETED_SUFFIX = ".deleted"
 CHECKPOINT_INTERVAL_BYTES = 64 << 20
 # Retention deletes whole segments, so a segment is rolled when it holds this fraction of a size or record limit.
 _SEGMENTS_PER_RETENTION_LIMIT = 4
+# `trim_first_segment` copies at most this many bytes for each byte that it frees.
+_MAX_COPIED_PER_FREED_BYTE = 16
 _MAX_BUFFERED_INDEX_BYTES = 64 * 1024
 _MEASURE_MAX_ENTRIES = 16_384
 
@@ -136,6 +140,7 @@ class Log:
             and writes a producer snapshot.
         has_buffered_index: Whether `write_index` may have anything to write.
         config: The topic's settings. The owner can assign new ones.
+        max_segment_bytes: A limit in addition to `segment.bytes`. The owner can assign it.
         segments: The segments in offset order. The tuple is replaced as a whole.
         active_segment: The last segment if it can be appended to. Otherwise the next append creates a segment.
         lock: Held by every blocking operation that changes files. The event loop never takes it.
@@ -155,6 +160,7 @@ class Log:
         self.directory = directory
         self.schema = schema
         self.config = config
+        self.max_segment_bytes = sys.maxsize
         self.segments = tuple(recovered.segments)
         self.active_segment = self.segments[-1] if recovered.appendable else None
         self.start_offset = checkpoint.log_start_offset
@@ -235,7 +241,7 @@ class Log:
         if error.errno not in RESOURCE_ERRORS:
             return self._fail(error)
         out_of_files = error.errno in (errno.EMFILE, errno.ENFILE)
-        advice = "Raise the limit of open files (ulimit -n)" if out_of_files else "Free space or lower the retention"
+        advice = "Raise the limit of open files (ulimit -n)" if out_of_files else FULL_DISK_ADVICE
         return StorageError(f"Failed to write to {self.directory}: {error.strerror}. {advice}.")
 
     # Appending
@@ -264,6 +270,7 @@ class Log:
             if segment is not None and now_ms - segment.created_ms >= self.config.segment_ms:
                 segment = None
             position = 0 if segment is None else segment.size
+            max_size = min(self.config.segment_bytes, self.max_segment_bytes)
             pieces: list[Piece] = []
             entries = b""
             # For each segment: the segment, the data, the index entries, the new size and the new next offset.
@@ -275,7 +282,7 @@ class Log:
                 if length % 8:
                     raise CorruptRecord(f"A message has {length} bytes, but Arrow requires a multiple of 8.")
                 sparse = header.attributes & SPARSE_BATCH
-                if segment is None or segment.sparse != sparse or position + length > self.config.segment_bytes:
+                if segment is None or segment.sparse != sparse or position + length > max_size:
                     if segment is not None and pieces:
                         writes.append((segment, pieces, entries, position, offset))
                     segment = Segment(self.files, self.directory, offset, sparse)
@@ -806,41 +813,13 @@ class Log:
             raise CorruptRecord(f"{segment.data_path} is too short.", offset=int(entries["base_offset"][-1]))
         return np.frombuffer(b"".join(fields), "<i8").copy()
 
-    # Retention
+    # Deleting records
 
-    def retention_offset(self, now_ms: int, high_watermark: int) -> int:
-        """Returns the start offset that the retention settings allow. It changes nothing.
-
-        Retention deletes whole segments below the high watermark, oldest first. A segment expires when its newest
-        record is older than `retention.ms`, or when the remaining segments satisfy a size or record limit.
-        """
-        self.check_open()
-        config, segments, start = self.config, self.segments, self.start_offset
-        if not config.deleted:
-            return start
-        remaining_bytes = sum(segment.size for segment in segments)
-        for segment in segments:
-            next_offset = segment.next_offset
-            remaining_bytes -= segment.size
-            if next_offset > high_watermark:
-                break
-            expired = (
-                0 <= config.retention_bytes <= remaining_bytes
-                or 0 <= config.retention_records <= segments[-1].next_offset - next_offset
-                or (config.retention_ms >= 0 and now_ms - self._newest_timestamp(segment) > config.retention_ms)
-            )
-            if not expired:
-                break
-            start = max(start, next_offset)
-        return start
-
-    def _newest_timestamp(self, segment: Segment) -> int:
-        try:
-            return self.with_segment(segment.next_offset - 1, Segment.load_timestamps).largest
-        except CorruptRecord:
-            # An unreadable segment must still expire. It is not newer than the start of the segment after it.
-            later = [one.created_ms for one in self.segments if one.base_offset > segment.base_offset]
-            return later[0] if later else segment.created_ms + self.config.segment_ms
+    @property
+    def starts_within_segment(self) -> bool:
+        """Whether the first segment still holds deleted records."""
+        segments = self.segments
+        return bool(segments) and segments[0].base_offset < self.start_offset
 
     def delete_before(self, offset: int) -> int:
         """Durably moves the start offset to `offset`, and deletes the segments below it (KIP-107).
@@ -881,6 +860,64 @@ class Log:
             except OSError as error:
                 raise self._write_error(error) from error
             return offset
+
+    def trim_first_segment(self, max_bytes: int) -> int:
+        """Frees the space of the deleted batches in the first segment, by copying its other batches to a new segment.
+
+        The old file cannot be changed instead, because consumers may have mapped it. Appends continue in another
+        segment. After a crash, recovery removes the old segment if the new one exists.
+
+        Args:
+            max_bytes: Nothing is done if the copy would be larger than this, or much larger than the freed space.
+
+        Returns:
+            The number of bytes that were freed.
+
+        Raises:
+            StorageError: If `failed` is not set, the disk has no room for the copy and nothing was changed.
+            CorruptRecord: A batch that had to be copied is corrupt.
+        """
+        with self.lock:
+            self.check_open()
+            if not self.starts_within_segment:
+                return 0
+            old, start = self.segments[0], self.start_offset
+            first = self.with_segment(start, lambda segment: segment.entries(segment.find_row(start))[0])
+            base_offset, position = int(first["base_offset"]), int(first["position"])
+            with self._append_lock:
+                max_bytes = min(max_bytes, position * _MAX_COPIED_PER_FREED_BYTE)
+                if base_offset == old.base_offset or old.size - position > max_bytes:
+                    return 0
+                if old is self.active_segment:
+                    self.active_segment, self.rolled, old.checkpointed = None, True, False
+            writer = self._copy_batches(old, base_offset, position)
+            with self._changing_files():
+                for temporary, path in reversed(writer.paths):  # A consumer that finds the data needs its index.
+                    self.files.replace(temporary, path)
+                self.files.sync_directory(self.directory)
+                old.delete()
+                with self._append_lock:
+                    self.segments = (writer.segment, *self.segments[1:])
+            return old.size - writer.segment.size
+
+    def _copy_batches(self, segment: Segment, base_offset: int, position: int) -> SegmentWriter:
+        """Copies a closed segment to temporary files, from the batch with this offset and position on."""
+        try:
+            with contextlib.ExitStack() as on_error:
+                writer = SegmentWriter(self.files, self.directory, base_offset, self.schema, segment.sparse)
+                on_error.callback(writer.discard)
+                writer.segment.created_ms = segment.created_ms
+                for scanned in segment.scanner(segment.size).valid_batches(position, base_offset):
+                    writer.add(scanned.batch)
+                if writer.segment.next_offset != segment.next_offset:
+                    raise InvalidMessage("the segment ends too early")
+                writer.finish()
+                on_error.pop_all()
+        except InvalidMessage as error:
+            raise self._read_error(error, max(self.start_offset, writer.segment.next_offset)) from error
+        except OSError as error:
+            raise self._write_error(error) from error
+        return writer
 
     # Truncation
 

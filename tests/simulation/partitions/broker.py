@@ -232,10 +232,15 @@ class ReplicaProcess:
         await asyncio.sleep(broker.random.randint(1_000, MAX_STARTUP_US) / 1e6)
         state = broker.shutdown_state = self._shutdown_state = broker.shutdown_state.restarted(str(broker.boots), 0)
         context = ReplicaContext(
-            broker_id, self.incarnation, broker.coordinator.config, broker.files, lambda: broker.clock.wall_ms() / 1000
+            broker_id,
+            self.incarnation,
+            broker.coordinator.config,
+            broker.files,
+            DIRECTORY,
+            lambda: broker.clock.wall_ms() / 1000,
         )
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
-        manager = self.manager = ReplicaManager(context, DIRECTORY, 0, connector, self._call, self._on_log_failure)
+        manager = self.manager = ReplicaManager(context, 0, connector, self._call, self._on_log_failure)
         manager.unclean_start = state.unclean
         manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)

@@ -23,7 +23,7 @@ from rayqueue.protocol.replica import DELETE_RECORDS, DeleteRecordsQuery, Delete
 from tests.simulation.framework import Injected, between
 from tests.simulation.partitions.broker import FILE_LOSSES, MAX_STARTUP_US, TOPIC, Broker, log_directory
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
-from tests.simulation.partitions.file_system import File
+from tests.simulation.partitions.file_system import DISK_BYTES, File
 from tests.simulation.partitions.world import REPLICATION_FACTOR, World
 
 # Each kind of fault is a method of `Faults`, with underscores instead of spaces.
@@ -44,6 +44,7 @@ KINDS = (
     "slow disk",
     "hanging disk",
     "full disk",
+    "low disk space",
     "failing disk",
     "damaged file",
     "damage while stopped",
@@ -290,6 +291,14 @@ class Faults:
         files.full = True
         proof = _increase(lambda: files.errors, "writes failed")
         return Injected(f"fill the disk of {victim}", lambda: setattr(files, "full", False), proof)
+
+    def low_disk_space(self, victim: Broker) -> Injected:
+        """Makes the replicas delete single batches and copy the rest of their segments, while appends continue."""
+        files = victim.files
+        files.free_bytes = self._coordinator.config.log_disk_reserved_bytes * 3 // 2
+        deletion = self.delete_records(victim)
+        text = f"leave little space on {victim} and {deletion.text}"
+        return Injected(text, lambda: setattr(files, "free_bytes", DISK_BYTES), deletion.proof)
 
     def failing_disk(self, victim: Broker, rate: float = 0.0) -> Injected | None:
         """Makes a share of the writes and fsyncs fail with EIO. By default, the share is random."""

@@ -7,8 +7,10 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
-from rayqueue._internal.files import AppendFile, Piece
+from rayqueue._internal.files import AppendFile, Piece, Space
 from tests.simulation.partitions.event_loop import Killed
+
+DISK_BYTES = 1 << 40
 
 
 class File:
@@ -88,6 +90,7 @@ class SimulatedFiles:
 
     Attributes:
         full: Whether writes fail with ENOSPC.
+        free_bytes: The free space that the file system reports. It does not depend on the files.
         has_io_error: Decides whether a write or an fsync of a path fails with EIO.
         errors: The number of operations that have failed.
         frozen: Whether the process was killed during an operation. Its remaining code must not change any file.
@@ -97,6 +100,7 @@ class SimulatedFiles:
 
     def __init__(self, random: Random, wall_ms: Callable[[], int]) -> None:
         self.full = False
+        self.free_bytes = DISK_BYTES
         self.has_io_error: Callable[[str], bool] | None = None
         self.errors = 0
         self.frozen = False
@@ -286,6 +290,9 @@ class SimulatedFiles:
     def size(self, path: str) -> int | None:
         node = self._find(path)
         return len(node.data) if isinstance(node, File) else None
+
+    def space(self, path: str) -> Space:
+        return Space(self.free_bytes, DISK_BYTES)
 
     def modified_ms(self, path: str) -> int:
         return self._file(path).modified_ms

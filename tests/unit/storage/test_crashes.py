@@ -53,7 +53,7 @@ class History:
 
     def run(self, steps: int) -> None:
         operations = [self.append] * 8 + [self.flush, self.truncate, self.snapshot, self.roll, self.restart]
-        operations += [self.compact] * 3 if self.compacts else [self.delete, self.delete, self.reset]
+        operations += [self.compact] * 3 if self.compacts else [self.delete, self.delete, self.trim, self.reset]
         try:
             for _ in range(steps):
                 self.now += 1
@@ -115,6 +115,10 @@ class History:
         start = self.rng.randint(self.log.start_offset, self.log.end_offset)
         self.starts.add(start)
         self.starts = {self.log.delete_before(start)}
+
+    def trim(self) -> None:
+        self.delete()
+        self.events["trims"] += bool(self.log.trim_first_segment(1 << 20))
 
     def reset(self) -> None:
         start = self.log.end_offset + self.rng.randrange(5)
@@ -197,7 +201,7 @@ def test_log_keeps_its_promises_across_crashes(broker: Path, block: int, soak: i
         events += history.events
         if history.log.segments:
             assert not [problem for report in inspection.verify(history.log.directory) for problem in report.problems]
-    for name in ("append", "flush", "truncate", "delete", "reset", "compact"):
+    for name in ("append", "flush", "truncate", "delete", "trim", "reset", "compact"):
         assert events[f"crash in {name}"]
     assert events["lost records"] and events["compactions"]
 

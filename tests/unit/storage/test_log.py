@@ -22,6 +22,7 @@ from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
 from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
+from rayqueue.server.storage.retention import find_expired
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,
@@ -403,8 +404,8 @@ def test_time_retention_deletes_expired_segments_below_the_high_watermark(direct
     log = open_log(directory, segment_ms=10, retention_ms=100)
     for time in (0, 10, 20):
         fill(log, 2, now_ms=time, timestamp=time)
-    assert [log.retention_offset(now, 6) for now in (100, 101, 111, 121)] == [0, 2, 4, 6]
-    assert log.retention_offset(121, 5) == 4
+    assert [find_expired(log, now, 6).offset for now in (100, 101, 111, 121)] == [0, 2, 4, 6]
+    assert find_expired(log, 121, 5) == (4, ["retention.ms=100"])
     log.delete_before(6)
     assert not segment_files(directory)
     fill(log, 1)
@@ -418,15 +419,55 @@ def test_size_retention_keeps_at_least_the_limit(directory: Path, setting: dict[
     for _ in range(200):
         fill(log, 1)
         log.roll_if_due(1000)
-        log.delete_before(log.retention_offset(1000, log.end_offset))
+        log.delete_before(find_expired(log, 1000, log.end_offset).offset)
     ((name, limit),) = setting.items()
     assert limit <= (log.size_bytes if name == "retention_bytes" else log.end_offset - log.start_offset) <= limit * 1.3
+
+
+@pytest.mark.parametrize("name", ["retention.ms", "retention.records", "retention.bytes"])
+def test_retention_by_batch_deletes_within_the_active_segment(directory: Path, name: str) -> None:
+    stored = batch(0)
+    limit = {"retention.ms": 35, "retention.records": 3, "retention.bytes": 3 * len(stored.metadata + stored.body)}[
+        name
+    ]
+    log = open_log(directory, **{"retention.ms": -1, name: limit})
+    for time in range(0, 100, 10):
+        fill(log, 1, timestamp=time)
+    assert find_expired(log, 100, 10) == (0, [])
+    assert find_expired(log, 100, 5, by_batch=True).offset == 5
+    log.delete_before(2)
+    assert find_expired(log, 100, 10, by_batch=True) == (7, [f"{name}={limit}"])
+
+
+def test_trimming_frees_the_deleted_batches_of_the_active_segment(directory: Path) -> None:
+    log = open_log(directory)
+    fill(log, 10, count=2)
+    log.delete_before(13)
+    size = log.size_bytes
+    assert log.trim_first_segment(max_bytes=100) == 0
+    assert log.trim_first_segment(max_bytes=size) == size - log.size_bytes > size // 2
+    assert [int(path.stem) for path in segment_files(directory)] == [12]
+    assert log.trim_first_segment(max_bytes=size) == 0
+    fill(log, 1)
+    log.close()
+    assert read_all(open_log(directory)) == expected(13, 21)
+
+
+def test_trimming_keeps_a_corrupt_segment(directory: Path) -> None:
+    log = open_log(directory)
+    fill(log, 10)
+    log.delete_before(5)
+    corrupt_record(directory, 7)
+    before = contents(directory)
+    with pytest.raises(CorruptRecord) as raised:
+        log.trim_first_segment(1 << 20)
+    assert raised.value.offset == 7 and contents(directory) == before
 
 
 def test_compacted_topic_has_no_retention(directory: Path) -> None:
     log = open_log(directory, cleanup_policy="compact", retention_ms=1)
     fill(log, 1)
-    assert log.retention_offset(1 << 50, 1) == 0
+    assert find_expired(log, 1 << 50, 1).offset == 0
 
 
 def test_unreadable_segment_still_expires(directory: Path) -> None:
@@ -435,7 +476,7 @@ def test_unreadable_segment_still_expires(directory: Path) -> None:
         fill(log, 1, now_ms=time, timestamp=time + 5)
     for path in directory.glob(f"{0:020d}.*"):
         path.unlink()
-    assert log.retention_offset(112, 2) == 1
+    assert find_expired(log, 112, 2).offset == 1
 
 
 def test_segment_age_survives_a_restart(directory: Path) -> None:

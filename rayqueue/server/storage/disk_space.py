@@ -1,0 +1,88 @@
+"""Keeps the records of user topics from using the last free bytes of a disk.
+
+The *reserve* is the space that they leave free. The metadata log, the internal topics and the checkpoints use it, so
+they keep working when the disk is full for producers. Deleting records uses it too. A segment that is only partly
+deleted frees its space when the rest has been copied to a new file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rayqueue._internal.files import MAX_RESERVE_SHARE, FileSystem, Space, storage_errors
+from rayqueue.errors import StorageError
+
+FULL_DISK_ADVICE = (
+    "Shorten the retention of a topic, delete records or topics, or add disk space. Writes then resume automatically"
+)
+
+# A process measures the free space again after it has appended this fraction of the reserve. Other processes write to
+# the same disk in the meantime, so together they may take a small part of the reserve.
+_MEASUREMENTS_PER_RESERVE = 256
+# A small append can still allocate a new block for the segment and one for its index.
+_MIN_APPEND_BYTES = 8192
+# On a small disk, segments are smaller than `segment.bytes`, so that the copy of one fits into half of the reserve.
+_MIN_SEGMENTS_PER_DISK = 32
+
+
+class DiskSpace:
+    """The free space of the disk that has a broker's directory. Only the event loop may call `claim`.
+
+    All methods raise `StorageError` if the space cannot be measured.
+
+    Args:
+        files: The file system.
+        directory: The broker's directory.
+        reserved_bytes: Returns the value of `log.disk.reserved.bytes`.
+    """
+
+    def __init__(self, files: FileSystem, directory: str, reserved_bytes: Callable[[], int]) -> None:
+        self._files = files
+        self._directory = directory
+        self._reserved_bytes = reserved_bytes
+        self._allowance = 0  # The bytes that may be appended before the next measurement.
+        self._rejected_bytes = 0  # The size of the last claim, if it was rejected.
+
+    def _measure(self) -> Space:
+        with storage_errors(f"Failed to measure the free space in {self._directory}"):
+            return self._files.space(self._directory)
+
+    def _reserve(self, space: Space) -> int:
+        return min(self._reserved_bytes(), int(space.total * MAX_RESERVE_SHARE))
+
+    def claim(self, size: int) -> None:
+        """Accounts for an append of `size` bytes to a user topic. Raises `StorageError` if it needs the reserve."""
+        self._allowance -= max(size, _MIN_APPEND_BYTES)
+        if self._allowance < 0:
+            self._allowance, self._rejected_bytes = 0, size
+            self._allowance, self._rejected_bytes = self.check_room(size), 0
+
+    def check_room(self, size: int) -> int:
+        """Raises `StorageError` unless `size` bytes fit. Returns how many more may follow without another check."""
+        space = self._measure()
+        reserve = self._reserve(space)
+        if space.free - size < reserve:
+            raise StorageError(
+                f"The disk of {self._directory} is full, except for up to {reserve} bytes that are reserved for "
+                f"metadata and consumer groups (log.disk.reserved.bytes). {FULL_DISK_ADVICE}."
+            )
+        return min(space.free - size - reserve, reserve // _MEASUREMENTS_PER_RESERVE)
+
+    def is_low(self) -> bool:
+        """Returns whether appends fail or are about to, so that freeing a part of a segment is worth a copy."""
+        space = self._measure()
+        return space.free - self._rejected_bytes < 2 * self._reserve(space)
+
+    def room_for_copy(self) -> int:
+        """Returns the number of bytes that the temporary copy of a segment may take."""
+        return self._measure().free // 2
+
+    def check_room_for_compaction(self) -> None:
+        """Raises `StorageError` if the compaction of a user topic must stop, because half of the reserve is in use."""
+        space = self._measure()
+        if space.free < self._reserve(space) // 2:
+            raise StorageError(f"The disk of {self._directory} has no room for a compacted copy. {FULL_DISK_ADVICE}.")
+
+    def max_segment_bytes(self) -> int:
+        """Returns the size at which a segment is closed, even if `segment.bytes` is larger."""
+        return self._measure().total // _MIN_SEGMENTS_PER_DISK

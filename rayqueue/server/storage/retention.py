@@ -1,0 +1,106 @@
+"""Decides which records of a log have exceeded the retention settings of their topic. This module changes nothing.
+
+Retention deletes committed records, oldest first. It normally deletes whole segments, because only that frees space
+without a copy. On a disk that is almost full it also deletes single batches, including those of the active segment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRecord
+from rayqueue.format.segment import Segment
+from rayqueue.server.storage.log import Log
+
+_BATCH_FIELDS = ["last_offset", "position", "length", "max_timestamp"]
+
+
+class Expiry(NamedTuple):
+    """The start offset that retention allows, and the exceeded limits in the form `retention.ms=1000`."""
+
+    offset: int
+    limits: list[str]
+
+
+class _Span(NamedTuple):
+    """A segment or a batch. `newest_timestamp` is its largest timestamp, in milliseconds since the epoch."""
+
+    next_offset: int
+    size: int
+    newest_timestamp: int
+
+
+def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = False) -> Expiry:
+    """Returns the offset below which retention deletes the records, and the reason.
+
+    A segment or a batch expires when its newest record is older than `retention.ms`, or when the rest of the log
+    satisfies a size or record limit.
+
+    Args:
+        log: The log.
+        now_ms: The wall clock, in milliseconds since the epoch.
+        high_watermark: No record from this offset on expires.
+        by_batch: Whether batches can expire in the first segment that does not expire as a whole.
+
+    Raises:
+        StorageError: The log has failed or is closed.
+        CorruptRecord: The index of that segment is corrupt and cannot be rebuilt.
+    """
+    log.check_open()
+    config, segments, start = log.config, log.segments, log.start_offset
+    if not config.deleted or not segments:
+        return Expiry(start, [])
+    end_offset, remaining_bytes = segments[-1].next_offset, sum(segment.size for segment in segments)
+    limits: dict[str, None] = {}
+
+    def expire(span: _Span) -> bool:
+        nonlocal start, remaining_bytes
+        age_ms = now_ms - span.newest_timestamp
+        limit = _exceeded_limit(config, remaining_bytes - span.size, end_offset - span.next_offset, age_ms)
+        if not limit or span.next_offset > high_watermark:
+            return False
+        start, remaining_bytes, limits[limit] = max(start, span.next_offset), remaining_bytes - span.size, None
+        return True
+
+    for segment in segments:
+        next_offset, size = segment.next_offset, segment.size
+        has_age = config.retention_ms >= 0 and next_offset <= high_watermark
+        if expire(_Span(next_offset, size, _newest_timestamp(log, segment) if has_age else now_ms)):
+            continue
+        if by_batch:
+            for batch in _batches(log, start):
+                if batch.next_offset > next_offset or not expire(batch):
+                    break
+        break
+    return Expiry(start, list(limits))
+
+
+def _exceeded_limit(config: TopicConfig, later_bytes: int, later_records: int, age_ms: int) -> str:
+    """Returns the limit under which a span expires, given what the log has after it, or ""."""
+    if 0 <= config.retention_ms < age_ms:
+        return f"retention.ms={config.retention_ms}"
+    if 0 <= config.retention_bytes <= later_bytes:
+        return f"retention.bytes={config.retention_bytes}"
+    if 0 <= config.retention_records <= later_records:
+        return f"retention.records={config.retention_records}"
+    return ""
+
+
+def _newest_timestamp(log: Log, segment: Segment) -> int:
+    try:
+        return log.with_segment(segment.next_offset - 1, Segment.load_timestamps).largest
+    except CorruptRecord:
+        # An unreadable segment must still expire. It is not newer than the start of the segment after it.
+        later = [one.created_ms for one in log.segments if one.base_offset > segment.base_offset]
+        return later[0] if later else segment.created_ms + log.config.segment_ms
+
+
+def _batches(log: Log, offset: int) -> Iterator[_Span]:
+    """Yields the batches from the one that contains `offset`. The first includes all earlier bytes of its segment."""
+    counted_bytes = 0
+    for entries in log.entries_from(offset):
+        for last_offset, position, length, timestamp in entries[_BATCH_FIELDS].tolist():
+            yield _Span(last_offset + 1, position + length - counted_bytes, timestamp)
+            counted_bytes = position + length
