@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from rayqueue import errors
+from rayqueue import TopicPartition, errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, continuous_traffic, take
 
@@ -113,7 +113,7 @@ def test_groups_and_metadata_work_on_a_full_disk(single: Env):
         take(consumer, 3)
         consumer.commit()
         single.admin.create_topic("new")
-        assert list(single.admin.list_group_offsets("readers").values()) == [3]
+        assert [one.offset for one in consumer.committed([TopicPartition(topic, 0)])] == [3]
 
 
 @pytest.mark.parametrize("lost", ["log", "directory"])

@@ -35,7 +35,7 @@ from tests.simulation.partitions.broker import DIRECTORY, FILE_LOSSES, MEMBER_TO
 from tests.simulation.partitions.checker import KeyValue
 from tests.simulation.partitions.clients import Batch
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
-from tests.simulation.partitions.file_system import File, SimulatedFiles
+from tests.simulation.partitions.file_system import DISK_BYTES, File, SimulatedFiles
 from tests.simulation.partitions.transport import SimulatedConnector
 from tests.simulation.partitions.world import World
 
@@ -492,6 +492,22 @@ def test_flushed_records_survive_if_the_disk_had_no_room_for_the_first_checkpoin
     cluster.start_brokers()
     cluster.converge()
     assert {log_of(broker).end_offset for broker in cluster.roles} == {1}
+
+
+def test_follower_that_cannot_append_deletes_the_records_that_the_leader_has_deleted(start) -> None:
+    cluster = start()
+    follower = cluster.roles[2]
+    reserve = cluster.coordinator.config.log_disk_reserved_bytes
+    follower.files.free_bytes = reserve + 4096
+    for _ in range(4):
+        cluster.produce(cluster.records(2))
+    follower.files.free_bytes = reserve
+    cluster.produce(cluster.records(2))
+    cluster.delete_records(6)
+    cluster.wait(lambda: log_of(follower).segments[0].base_offset == 6)
+    assert follower.broker_id not in cluster.record.isr
+    follower.files.free_bytes = DISK_BYTES
+    cluster.converge()
 
 
 def test_leader_with_a_hanging_fsync_resigns(start) -> None:

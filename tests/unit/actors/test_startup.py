@@ -175,14 +175,15 @@ def test_restarted_broker_finds_the_coordinator_from_its_directory(servers: Serv
     assert second.port == first.port
 
 
-def test_broker_rejects_a_foreign_or_replaced_directory(servers: Servers):
+def test_broker_rejects_a_foreign_directory_or_an_empty_one_on_another_node(servers: Servers):
     coordinator = servers.active_coordinator()
     servers.running_broker(coordinator).stop()
     foreign = servers.broker(coordinator, cluster_id="another")
     assert wait_for_state(foreign, "failed").error == errors.ClusterMismatch.code
     foreign.stop()
     shutil.rmtree(servers.data_dir / "0")
-    assert wait_for_state(servers.broker(coordinator), "failed").error == errors.ClusterMismatch.code
+    moved = servers.broker(coordinator, node_id="another")
+    assert wait_for_state(moved, "failed").error == errors.ClusterMismatch.code
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 from typing import get_args
 
 import pytest
@@ -135,10 +136,14 @@ def test_delayed_unknown_registration_replaces_live_process(cluster: Harness) ->
     assert cluster.state.replica_actors[0, 0].incarnation == "a0/0.3" and (0, 0) not in cluster.state.fenced_actors
 
 
-def test_broker_id_is_bound_to_its_directory(cluster: Harness) -> None:
-    with pytest.raises(ClusterMismatch):
-        cluster.call(register(0, "b0.1", directory="other"))
-    cluster.call(register(0, "b0.1"))
+@pytest.mark.parametrize(("replicas", "node", "is_accepted"), [(2, "n0", True), (1, "n0", False), (2, "other", False)])
+def test_broker_may_replace_its_directory_only_on_its_node_and_if_other_copies_exist(
+    replicas: int, node: str, is_accepted: bool
+) -> None:
+    cluster = Cluster(replicas)
+    with nullcontext() if is_accepted else pytest.raises(ClusterMismatch):
+        cluster.call(RegisterBroker(0, "new", "b0.1", "127.0.0.1", 9100, node, 1))
+    assert cluster.state.brokers[0].directory_id == ("new" if is_accepted else "dir0")
 
 
 @pytest.mark.parametrize(("broker_id", "pool"), [(-1, 2), (5, 0), (5, 257)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import msgspec
 import pytest
 
 from rayqueue.errors import (
@@ -21,7 +22,7 @@ from rayqueue.protocol.controller import (
     ResignRequest,
 )
 from rayqueue.server.coordination.controller import UNCLEAN_GRACE_MS, SessionOpened
-from rayqueue.server.coordination.metadata import NO_LEADER
+from rayqueue.server.coordination.metadata import NO_LEADER, decode_record, encode_record
 from tests.unit.coordination.harness import OK, Cluster
 
 # --- Unclean restarts ---
@@ -632,3 +633,37 @@ def test_random_corruption_never_leaves_partition_without_candidate(seed: int) -
     for broker_id in range(3):
         cluster.report(broker_id, 0, 5)
     assert cluster.state.is_online(cluster.partition, cluster.partition.leader)
+
+
+# --- Leaders that lack committed records ---
+
+
+def test_eligible_follower_replaces_the_leader_that_it_reports() -> None:
+    cluster = Cluster()
+    cluster.resign(2, ResignReason.SUSPECT_LEADER)
+    assert cluster.leadership == (2, [2], [], 1)
+    assert cluster.partition.suspect == [0] and cluster.partition.last_loss_epoch == -1
+
+
+def test_report_of_a_follower_that_is_out_of_sync_elects_an_in_sync_replica() -> None:
+    cluster = Cluster()
+    assert cluster.alter_isr([0, 1]) == OK
+    cluster.resign(2, ResignReason.SUSPECT_LEADER)
+    assert cluster.leadership == (1, [1], [], 1)
+
+
+def test_salvage_is_recorded_as_a_loss_and_its_leader_stays() -> None:
+    cluster = Cluster(**{"min.insync.replicas": "1"})
+    assert cluster.alter_isr([0]) == OK
+    cluster.resign(0, ResignReason.SUSPECT)
+    cluster.restart_actor(0)
+    cluster.resign(1, ResignReason.SUSPECT_LEADER)
+    assert cluster.partition.last_loss_epoch == -1
+    cluster.report(0, last_epoch=0, log_end=5)
+    assert cluster.partition.leader == 0 and cluster.partition.last_loss_epoch == cluster.partition.leader_epoch
+
+
+def test_partition_record_without_a_loss_epoch_is_still_readable() -> None:
+    partition = Cluster().partition
+    fields = msgspec.msgpack.decode(encode_record(partition))
+    assert decode_record(msgspec.msgpack.encode(fields[:16])) == partition
