@@ -63,7 +63,7 @@ class DiskSpace:
         reserve = self._reserve(space)
         if space.free - size < reserve:
             raise StorageError(
-                f"The disk of {self._directory} is full, except for up to {reserve} bytes that are reserved for "
+                f"No space left on the disk of {self._directory}, except for up to {reserve} bytes reserved for "
                 f"metadata and consumer groups (log.disk.reserved.bytes). {FULL_DISK_ADVICE}."
             )
         return min(space.free - size - reserve, reserve // _MEASUREMENTS_PER_RESERVE)
