@@ -15,8 +15,11 @@ from aiohttp import web
 
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.console.app import create_app
+from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
-from rayqueue.net.server import listening_socket
+from rayqueue.net.memory import MemoryAccount
+from rayqueue.net.scheduler import Scheduler
+from rayqueue.net.server import LISTEN_BACKLOG, listening_socket
 from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
 from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
 from rayqueue.server.options import BrokerOptions, console_url
@@ -28,19 +31,21 @@ PREFERRED_PORT = 8092
 # Event streams never end, so a stop cancels the running handlers almost immediately.
 SHUTDOWN_TIMEOUT_S = 0.05
 KEEPALIVE_TIMEOUT_S = 75.0
-# The cursor of a page of messages has an entry for each partition.
-MAX_URL_BYTES = 256 << 10
 
 
 class HttpListener:
     """Implements `Listener` for an aiohttp application.
 
     Args:
+        scheduler: The scheduler of the process.
+        memory: The memory account of the process.
         tls: The TLS context for HTTPS, or None for HTTP.
     """
 
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, scheduler: Scheduler, memory: MemoryAccount, tls: ssl.SSLContext | None) -> None:
         self.port = 0
+        self._scheduler = scheduler
+        self._memory = memory
         self._tls = tls
         self._runner: web.AppRunner | None = None
         self._server: asyncio.Server | None = None
@@ -53,6 +58,7 @@ class HttpListener:
             access_log=None,
             max_line_size=MAX_URL_BYTES,
             handler_cancellation=True,
+            auto_decompress=False,  # A compressed body would take more memory than it is charged for.
             shutdown_timeout=SHUTDOWN_TIMEOUT_S,
             keepalive_timeout=KEEPALIVE_TIMEOUT_S,
         )
@@ -62,7 +68,9 @@ class HttpListener:
     async def listen(self, host: str, port: int) -> int:
         assert self._runner is not None and self._runner.server is not None
         sock = listening_socket(host, port)
-        self._server = await asyncio.get_running_loop().create_server(self._runner.server, sock=sock, ssl=self._tls)
+        connections = HttpConnections(self._runner.server, self._scheduler, self._memory, self._tls)
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(connections.new_protocol, sock=sock, backlog=LISTEN_BACKLOG)
         self.port = sock.getsockname()[1]
         return self.port
 
@@ -86,7 +94,7 @@ class Console(BrokerActor):
 
     def __init__(self, options: BrokerOptions, ray_dashboard_url: str = "", **keywords: Any) -> None:
         super().__init__("console", options, **keywords)
-        self.listener = self._http = HttpListener(self._tls.server)
+        self.listener = self._http = HttpListener(self.server.scheduler, self.server.memory, self._tls.server)
         self.context = ConsoleContext(self, ray_dashboard_url)
         self.start()
 

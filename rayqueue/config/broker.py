@@ -195,7 +195,8 @@ class BrokerConfig(Config, kind="broker"):
     queued_max_bytes: int = setting(
         256 * 1024 * 1024,
         byte_size(1 << 20),
-        "Amount of unprocessed request data at which a replica actor stops reading from producers, in bytes.",
+        "Memory of each process for the requests and the responses of clients, in bytes. Each direction has half of "
+        "it. When a half is used, large requests or fetches wait, and clients that have stalled are disconnected.",
     )
     fetch_max_bytes: int = setting(
         4 * 1024 * 1024, byte_size(1024), "Maximum size of one response to a consumer, in bytes."
@@ -204,6 +205,12 @@ class BrokerConfig(Config, kind="broker"):
         24 * 3600 * 1000,
         milliseconds(1),
         "Time after which a leader forgets an idle producer and no longer detects its duplicates, in milliseconds.",
+    )
+    max_producers_per_partition: int = setting(
+        20_000,
+        integer(100, 1_000_000),
+        "Number of idempotent producers whose duplicates a partition detects. At this number, a new producer replaces "
+        "one that has been idle for five minutes. If there is none, the new producer retries until there is.",
     )
     replica_lag_time_max_ms: int = setting(
         10_000,

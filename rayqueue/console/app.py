@@ -8,6 +8,7 @@ from pathlib import Path
 from aiohttp import web
 
 from rayqueue.console import export, messages, prometheus, query, sampler, security, views
+from rayqueue.console.connection import overload_middleware
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
 
@@ -19,7 +20,7 @@ MAX_REQUEST_BYTES = 4 << 20
 
 def create_app(context: ConsoleContext) -> web.Application:
     """Returns the application. It is called on the console's event loop, before the metadata has been loaded."""
-    app = web.Application(middlewares=[error_middleware], client_max_size=MAX_REQUEST_BYTES)
+    app = web.Application(middlewares=[error_middleware, overload_middleware], client_max_size=MAX_REQUEST_BYTES)
     app[CONTEXT] = context
     security.setup(app)
     sampler.setup(app)

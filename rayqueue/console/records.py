@@ -16,9 +16,8 @@ import pyarrow as pa
 from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format.column_types import ColumnType
-from rayqueue.format.json_columns import JsonRows, encode_json
+from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
 from rayqueue.format.schemas import declared_type
-from rayqueue.protocol.kafka.json_records import MAX_NAMES_BYTES
 
 # The positions of the metadata columns in a batch.
 PARTITION, OFFSET, TIMESTAMP = 1, 2, 3
@@ -62,16 +61,20 @@ class StorageLayout(TopicLayout):
         The columns of a typed topic are in their JSON form. Those of an untyped topic are bytes and header pairs.
 
         Raises:
-            RecordTooLarge: The field names alone would exceed `MAX_NAMES_BYTES`.
+            RecordTooLarge: The conversion of a record would take more than `MAX_CONVERSION_BYTES`.
         """
         for part in small_slices(batch):
             columns = part.columns[LEADING_COLUMNS:]
             if not self.typed:
                 values = part.select(self.value_columns).to_pylist()
-            elif self._json_rows.names_size(columns) > MAX_NAMES_BYTES:
-                raise RecordTooLarge("The records are too large to convert to JSON. Export them as Parquet.")
-            else:
+            elif self._json_rows.conversion_sizes(columns).sum() <= MAX_CONVERSION_BYTES:
                 values = self._json_rows.write(columns)
+            elif part.num_rows > 1:
+                yield from self.rows(part.slice(0, part.num_rows // 2))
+                yield from self.rows(part.slice(part.num_rows // 2))
+                continue
+            else:
+                raise RecordTooLarge("The records are too large to convert to JSON. Export them as Parquet.")
             positions = (part.column(index).cast(pa.int64()).to_pylist() for index in (PARTITION, OFFSET, TIMESTAMP))
             yield from zip(*positions, values, strict=True)
 

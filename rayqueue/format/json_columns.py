@@ -57,6 +57,7 @@ from rayqueue.format.column_types import (
     validity,
     value_offsets,
 )
+from rayqueue.format.row_sizes import Sizes, row_sizes
 from rayqueue.format.schemas import binary_array
 
 # Converts the position and the parsed JSON of a record to its row. It raises `InvalidJson` to reject the record.
@@ -64,6 +65,13 @@ RowHook = Callable[[int, Any], Any]
 
 # Parsed JSON can take 30 times the memory of its text, so only this much text is parsed at a time.
 _CHUNK_BYTES = 256 << 10
+# One call of NumPy or Arrow can hold the GIL for its whole input, so only this many values are written at a time.
+_CHUNK_VALUES = 1 << 14
+# The limit for `JsonRows.conversion_sizes` in one call of `write` on a server. `encode_json` holds the GIL for a whole
+# row, so this also bounds the time for which the event loop cannot run.
+MAX_CONVERSION_BYTES = 128 << 20
+_CONVERSION_BYTES_PER_BYTE = 4
+_CONTAINER_BYTES = 96
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _SECONDS_PER_DAY = 86_400
 _EPOCH = datetime(1970, 1, 1)
@@ -138,6 +146,11 @@ class JsonRows:
         """Returns the rows as objects for `encode_json`."""
         return self._row.write_fields(columns)
 
+    def conversion_sizes(self, columns: Sequence[pa.Array]) -> Sizes:
+        """Returns about how many bytes each row takes as Python objects and as text. Its stored size is no limit."""
+        own_size = _CONTAINER_BYTES + sum(map(_field_bytes, self._row.names))
+        return row_sizes(columns, _conversion_size, _CONVERSION_BYTES_PER_BYTE) + own_size
+
     def names_size(self, columns: Sequence[pa.Array]) -> int:
         """Returns about how many bytes the field names take in the JSON. The size of the columns does not limit it."""
         return sum(_names_size(name, column) for name, column in zip(self._row.names, columns, strict=True))
@@ -180,6 +193,22 @@ def bytes_to_json(value: bytes) -> str | dict[str, bytes]:
         return value.decode()
     except UnicodeDecodeError:
         return {"base64": value}  # msgspec encodes bytes as base64.
+
+
+def _field_bytes(name: str) -> int:
+    return 32 + len(name)
+
+
+def _conversion_size(kind: pa.DataType) -> float:
+    """Is the `ValueSize` of a conversion to JSON."""
+    types = pa.types
+    if types.is_null(kind) or types.is_boolean(kind):
+        return 14
+    if types.is_integer(kind) or types.is_floating(kind):
+        return 48
+    if types.is_struct(kind):
+        return _CONTAINER_BYTES + sum(map(_field_bytes, kind.names))
+    return _CONTAINER_BYTES + (_CONVERSION_BYTES_PER_BYTE * kind.byte_width if types.is_fixed_size_binary(kind) else 0)
 
 
 def _names_size(name: str | None, array: pa.Array) -> int:
@@ -262,6 +291,11 @@ class _Form(ABC):
         """Converts an array of the storage type to values for `encode_json`."""
         if array.null_count == len(array):
             return [None] * len(array)
+        if len(array) > _CHUNK_VALUES:
+            values = []
+            for start in range(0, len(array), _CHUNK_VALUES):
+                values += self.write(array.slice(start, _CHUNK_VALUES))
+            return values
         if not array.null_count:
             return self.write_present(array)
         present = iter(self.write_present(array.drop_null()))

@@ -15,15 +15,13 @@ import pyarrow as pa
 
 from rayqueue.errors import InvalidRecord, RecordTooLarge
 from rayqueue.format.column_types import fixed_width_values, validity
-from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, InvalidJson, JsonRows, encode_json
 from rayqueue.format.schemas import binary_array, data_fields, declared_type
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20
 # The limit for the JSON of one record. The parser holds the GIL for a whole value, and so stops the event loop.
 MAX_VALUE_BYTES = 4 << 20
-# The limit for the field names in the JSON of one call. Each item of a list of structs repeats them.
-MAX_NAMES_BYTES = 256 << 20
 # The text of a value is typically this many times larger than its Arrow form.
 _VALUE_EXPANSION = 2
 _INTEGER_KEY_BYTES = 8
@@ -108,14 +106,19 @@ class JsonCodec:
         """Returns the approximate size of the result of `to_records`, in bytes."""
         return _VALUE_EXPANSION * batch.nbytes + self._rows.names_size(batch.columns[:-1])
 
+    def convertible_rows(self, batch: pa.RecordBatch) -> int:
+        """Returns the number of leading rows that one call of `to_records` can convert. It can be 0."""
+        ends = self._rows.conversion_sizes(batch.columns[:-1]).cumsum()
+        return int(np.searchsorted(ends, MAX_CONVERSION_BYTES, "right"))
+
     def to_records(self, batch: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
         """Returns the keys and the JSON values of a batch with the log schema, as binary arrays.
 
         Raises:
-            RecordTooLarge: The field names alone would exceed `MAX_NAMES_BYTES`.
+            RecordTooLarge: The conversion would take more than `MAX_CONVERSION_BYTES`.
         """
         columns = batch.columns[:-1]
-        if self._rows.names_size(columns) > MAX_NAMES_BYTES:
+        if self.convertible_rows(batch) < batch.num_rows:
             raise RecordTooLarge("The records are too large to convert to JSON. Read them with rayqueue's consumer.")
         rows = self._rows.write(columns)
         values: list[bytes | None] = list(map(encode_json, rows))

@@ -250,8 +250,8 @@ def _split_records(data: bytes, count: int, base_timestamp: int) -> KafkaRecords
             delta, at = _read_unsigned(data, at + 1)
         timestamps.append(base_timestamp + (~(delta >> 1) if delta & 1 else delta >> 1))
 
-        while data[at] >= 0x80:  # The offset delta is skipped, because the leader numbers the records itself.
-            at += 1
+        if data[at] >= 0x80:  # The offset delta is skipped, because the leader numbers the records itself.
+            at = at + 1 if data[at + 1] < 0x80 else _read_unsigned(data, at)[1] - 1
 
         length = data[at + 1]
         if length < 0x80:

@@ -516,6 +516,7 @@ class ClusterState:
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
+        descriptions: The results of `describe_topic` since the last record, by name. All responses share them.
     """
 
     def __init__(self) -> None:
@@ -545,6 +546,7 @@ class ClusterState:
         self.reassignment_throttle = 0
         self.partition_count = 0
         self.next_producer_id = 0
+        self.descriptions: dict[str, TopicInfo] = {}
 
     def replay(self, record: Record) -> None:
         """Applies one record.
@@ -552,6 +554,7 @@ class ClusterState:
         Raises:
             CorruptRecord: The record is inconsistent with the earlier ones.
         """
+        self.descriptions.clear()
         match record:
             case PartitionRecord():
                 self._replay_partition(record)
@@ -1008,7 +1011,11 @@ def describe_cluster(
     """
     names = sorted(state.topics) if request.topics is None else dict.fromkeys(request.topics)
     brokers = [_describe_broker(state, broker) for broker in state.brokers_in_use()]
-    topics = [describe_topic(state, state.topics[name]) for name in names if name in state.topics]
+    topics = []
+    for name in filter(state.topics.__contains__, names):
+        if name not in state.descriptions:
+            state.descriptions[name] = describe_topic(state, state.topics[name])
+        topics.append(state.descriptions[name])
     return MetadataResponse(state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics)
 
 

@@ -309,6 +309,7 @@ def _write_batch(topic: Topic, run: RecordRun, max_bytes: int) -> tuple[bytes, i
     size = max(1, json_codec(topic).estimate_size(run.rows) if topic.typed else run.rows.nbytes)
     run = run.slice(0, max(1, len(run.offsets) * max_bytes // size))
     if topic.typed:
+        run = run.slice(0, max(1, json_codec(topic).convertible_rows(run.rows)))
         return records.write_batch(run, *json_codec(topic).to_records(run.rows), None, max_bytes)
     keys, values, headers, _ = run.rows.columns
     return records.write_batch(run, keys, values, headers, max_bytes)

@@ -15,11 +15,8 @@ Followers receive batches that a leader has validated, so they check only the CR
 
 from __future__ import annotations
 
-from typing import Any
-
 import google_crc32c
 import msgspec
-import numpy as np
 import pyarrow as pa
 
 from rayqueue.config.broker import BrokerConfig
@@ -29,15 +26,10 @@ from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
 from rayqueue.format.batches import int64_values
 from rayqueue.format.ipc import LogBatch
+from rayqueue.format.row_sizes import row_sizes
 from rayqueue.format.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, declared_type
 from rayqueue.protocol.replica import ProduceBatch
 
-_OFFSET_TYPES: dict[int, np.dtype[Any]] = {
-    pa.binary().id: np.dtype(np.int32),
-    pa.string().id: np.dtype(np.int32),
-    pa.large_binary().id: np.dtype(np.int64),
-    pa.large_string().id: np.dtype(np.int64),
-}
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
 _MAX_VALUES_WITHOUT_BYTES = 1 << 16
 
@@ -242,20 +234,8 @@ class _MessageFile:
 
 
 def _check_record_sizes(records: pa.RecordBatch, limit: int) -> None:
-    """Rejects a record above the limit. Binary and string columns count exactly, and others with their average."""
-    fixed, lengths = 0, []
-    for column in records.columns:
-        offset_type = _OFFSET_TYPES.get(column.type.id)
-        if offset_type is None:
-            fixed += column.nbytes // len(column)
-            continue
-        offsets = np.frombuffer(column.buffers()[1], offset_type, len(column) + 1)
-        if offsets[0] != offsets[-1]:
-            lengths.append(offsets[1:] - offsets[:-1])
-    # The sum of each column's longest value is a cheap upper bound, and it is almost always below the limit.
-    if fixed + sum(int(column_lengths.max()) for column_lengths in lengths) <= limit:
-        return
-    largest = fixed + int(np.sum(lengths, axis=0, dtype=np.int64).max())
+    """Rejects a batch that has a record above the limit."""
+    largest = int(row_sizes(records.columns).max())
     if largest > limit:
         raise RecordTooLarge(
             f"A record has {largest} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "

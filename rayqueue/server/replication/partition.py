@@ -429,8 +429,10 @@ class Partition:
         if batch.leader_epoch < self.leader_epoch and batch.producer_id >= GROUP_PRODUCER_BASE:
             # A group coordinator owns its groups for one leader epoch. Another process may own them in this one.
             raise FencedLeaderEpoch(f"Partition {self} has leader epoch {self.leader_epoch}, not {batch.leader_epoch}.")
-        if batch.is_pipelined and batch.producer_id not in self.producers.entries:
-            self.producers.check_first(batch.producer_id, batch.base_sequence)
+        if batch.producer_id != NO_PRODUCER and batch.producer_id not in self.producers.entries:
+            if batch.is_pipelined:
+                self.producers.check_first(batch.producer_id, batch.base_sequence)
+            self.producers.make_room(self._context.config.max_producers_per_partition, self._wall_ms())
         if acks == ACKS_ALL and len(leader.isr) < self.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr(leader))
 
@@ -1082,7 +1084,8 @@ class Partition:
                 self.open(unclean=self._unclean_start)
             return
         wall_ms = self._wall_ms()
-        self.producers.expire(wall_ms - self._context.config.producer_id_expiration_ms)
+        limits = self._context.config
+        self.producers.expire(wall_ms - limits.producer_id_expiration_ms, limits.max_producers_per_partition)
         try:
             log.roll_if_due(wall_ms)
         except StorageError as error:

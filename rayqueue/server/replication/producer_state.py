@@ -5,13 +5,18 @@ The design follows Kafka's `ProducerStateManager` (KIP-98, KIP-360).
 
 from __future__ import annotations
 
+from itertools import islice, takewhile
+
 import msgspec
 
-from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, NotEnoughReplicas, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
 
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
 MAX_DEFERRED_BATCHES = 1_000
+# A producer that has been idle for this time can lose its place to a new one. By then, every client with its default
+# delivery timeout has stopped retrying.
+MIN_IDLE_MS = 300_000
 
 
 class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
@@ -50,13 +55,17 @@ class ProducerStateManager:
     Args:
         snapshot: The result of `snapshot`, or empty for a partition without producers.
 
+    Attributes:
+        entries: The states by producer id, in the order of their last batches. Expiration therefore looks only at the
+            first entries, and a truncation only at the last ones.
+
     Raises:
         CorruptRecord: The snapshot is not valid.
     """
 
     def __init__(self, snapshot: bytes = b"") -> None:
         try:
-            self.entries: dict[int, ProducerStateEntry] = _decode_snapshot(snapshot) if snapshot else {}
+            self.entries = _in_order(_decode_snapshot(snapshot)) if snapshot else {}
         except msgspec.DecodeError as error:
             raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
         self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
@@ -76,6 +85,23 @@ class ProducerStateManager:
             return
         self._deferred = [*self._deferred[-MAX_DEFERRED_BATCHES:], (producer_id, base_sequence)]
         raise NotLeaderOrFollower(f"The leader has no earlier batch of producer {producer_id}. Send the batch again.")
+
+    def make_room(self, limit: int, wall_ms: int) -> None:
+        """Prepares for the first batch of an unknown producer. At the limit, it forgets the longest idle producer.
+
+        Raises:
+            NotEnoughReplicas: All producers may still retry a batch. Every client retries after this error, and knows
+                that its batch was not written.
+        """
+        if len(self.entries) < limit:
+            return
+        producer_id, entry = next(iter(self.entries.items()))
+        if wall_ms - entry.last_append_ms < MIN_IDLE_MS:
+            raise NotEnoughReplicas(
+                f"The partition has had {len(self.entries)} producers in the last {MIN_IDLE_MS // 1000} s. Reuse your "
+                f"producers, or raise max.producers.per.partition ({limit})."
+            )
+        del self.entries[producer_id]
 
     def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> BatchMetadata | None:
         """Returns the original if a batch is a duplicate, or None if the batch may be appended.
@@ -118,9 +144,8 @@ class ProducerStateManager:
         """
         if header.producer_id == NO_PRODUCER:
             return
-        entry = self.entries.get(header.producer_id)
-        if entry is None:
-            entry = self.entries[header.producer_id] = ProducerStateEntry(header.producer_epoch, 0, [], wall_ms)
+        entry = self.entries.pop(header.producer_id, None) or ProducerStateEntry(header.producer_epoch, 0, [], wall_ms)
+        self.entries[header.producer_id] = entry
         batches = entry.batches
         batches.append(
             BatchMetadata(
@@ -140,30 +165,43 @@ class ProducerStateManager:
 
     def truncate(self, end_offset: int) -> None:
         """Forgets the batches from `end_offset` on, and restores each producer from its remaining batches."""
-        for producer_id, entry in list(self.entries.items()):
-            entry.batches = [batch for batch in entry.batches if batch.last_offset < end_offset]
-            if not entry.batches:
-                del self.entries[producer_id]
-                continue
-            last = entry.batches[-1]
-            entry.producer_epoch = last.producer_epoch
-            entry.next_sequence = (last.base_sequence + last.record_count) % SEQUENCE_MODULUS
+        self.entries = self._entries_below(end_offset)
+
+    def _entries_below(self, end_offset: int) -> dict[int, ProducerStateEntry]:
+        """Returns the states without the batches from `end_offset` on. It shares the entries that do not change."""
+        entries, shortened = self.entries.copy(), {}
+        for producer_id, entry in reversed(self.entries.items()):
+            if entry.batches[-1].last_offset < end_offset:
+                break
+            del entries[producer_id]
+            if batches := [batch for batch in entry.batches if batch.last_offset < end_offset]:
+                last = batches[-1]
+                next_sequence = (last.base_sequence + last.record_count) % SEQUENCE_MODULUS
+                shortened[producer_id] = ProducerStateEntry(
+                    last.producer_epoch, next_sequence, batches, entry.last_append_ms
+                )
+        return _in_order(entries | shortened) if shortened else entries
 
     def position(self, producer_id: int) -> tuple[int, int]:
         """Returns a producer's next sequence number and the offset after its last batch, or (0, 0) if it is unknown."""
         entry = self.entries.get(producer_id)
         return (0, 0) if entry is None else (entry.next_sequence, entry.batches[-1].last_offset + 1)
 
-    def expire(self, before_ms: int) -> None:
-        """Forgets the producers whose last batch was appended before a wall-clock time."""
-        for producer_id in [key for key, entry in self.entries.items() if entry.last_append_ms < before_ms]:
-            del self.entries[producer_id]
+    def expire(self, before_ms: int, limit: int) -> None:
+        """Forgets the producers that were last active before a wall-clock time, and the oldest ones above a limit.
+
+        A follower appends whatever its leader has accepted, so only this method limits the number of its producers.
+        """
+        entries = self.entries
+        for producer_id in list(islice(entries, max(0, len(entries) - limit))):
+            del entries[producer_id]
+        for producer_id in list(takewhile(lambda key: entries[key].last_append_ms < before_ms, entries)):
+            del entries[producer_id]
 
     def snapshot(self, end_offset: int | None = None) -> bytes:
         """Serializes the states. With `end_offset`, only the batches below that offset are included."""
-        snapshot = msgspec.msgpack.encode(self.entries)
-        if end_offset is None:
-            return snapshot
-        copy = ProducerStateManager(snapshot)
-        copy.truncate(end_offset)
-        return copy.snapshot()
+        return msgspec.msgpack.encode(self.entries if end_offset is None else self._entries_below(end_offset))
+
+
+def _in_order(entries: dict[int, ProducerStateEntry]) -> dict[int, ProducerStateEntry]:
+    return dict(sorted(entries.items(), key=lambda item: item[1].batches[-1].last_offset))

@@ -79,5 +79,5 @@ def test_only_idle_producers_expire() -> None:
     states = with_batches(1)
     states.append(header(2, 0, producer=PRODUCER + 1), 2000, 4)
     states.append(header(4, -1, producer=NO_PRODUCER), 2000, 6)
-    states.expire(2000)
+    states.expire(2000, 100)
     assert list(states.entries) == [PRODUCER + 1]

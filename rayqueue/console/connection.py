@@ -1,0 +1,152 @@
+"""Applies the scheduler, the memory account and the budget for unauthenticated peers to the console's port.
+
+A connection counts as authenticated from its first request that has the token or a session cookie. Until then, it can
+load the static files and log in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import cast
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from rayqueue.console.security import AUTHENTICATOR
+from rayqueue.net.admission import UnauthenticatedConnections
+from rayqueue.net.connection import receive_buffer
+from rayqueue.net.memory import Charges, MemoryAccount
+from rayqueue.net.scheduler import Principal, Scheduler, Share
+from rayqueue.net.stream import ScheduledStream, TlsStream
+
+# The cursor of a page of messages has an entry for each partition.
+MAX_URL_BYTES = 256 << 10
+
+MAX_UNAUTHENTICATED = 256
+MAX_UNAUTHENTICATED_BYTES = MAX_URL_BYTES + (64 << 10)
+MAX_UNAUTHENTICATED_REQUESTS = 200
+
+
+class HttpConnections:
+    """Creates the protocols for the accepted sockets of the console.
+
+    Args:
+        server: aiohttp's factory of protocols.
+        scheduler: The scheduler of the process.
+        memory: The memory account of the process.
+        tls: The TLS context for HTTPS, or None for HTTP.
+    """
+
+    def __init__(
+        self, server: web.Server, scheduler: Scheduler, memory: MemoryAccount, tls: ssl.SSLContext | None
+    ) -> None:
+        self.scheduler = scheduler
+        self.memory = memory
+        self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED)
+        self._server = server
+        self._tls = tls
+
+    def new_protocol(self) -> asyncio.BaseProtocol:
+        """Returns the protocol for an accepted socket."""
+        connection = HttpConnection(self, self._server())
+        if self._tls is None:
+            return ScheduledStream(connection, self.scheduler, connection.share)
+        return TlsStream(connection, self.scheduler, connection.share, self._tls)
+
+
+class HttpConnection(asyncio.BufferedProtocol):
+    """Counts the bytes and the requests of one connection, and passes them to aiohttp's protocol."""
+
+    def __init__(self, connections: HttpConnections, http: asyncio.Protocol) -> None:
+        self.share = Share()
+        self._connections = connections
+        self._http = http
+        self._charges = Charges(connections.memory, self)
+        self._transport: asyncio.Transport
+        self._buffer = receive_buffer()
+        self._arriving_bytes = 0
+        self._unauthenticated_bytes = 0
+        self._unauthenticated_requests = 0
+
+    async def handle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Runs the handler of a request in the turns of this connection."""
+        if request.app[AUTHENTICATOR].is_authenticated(request):
+            self.share.principal = Principal.CLIENT
+            self._connections.unauthenticated.remove(self.evict)
+        elif self.share.principal is Principal.NONE:
+            self._unauthenticated_requests += 1
+            if self._unauthenticated_requests > MAX_UNAUTHENTICATED_REQUESTS:
+                self.evict()
+                raise ConnectionError("The peer has sent too many requests without authenticating.")
+        if request.can_read_body:
+            await request.read()
+        size, self._arriving_bytes = self._arriving_bytes, 0
+        self._charges.hold(size)
+        self._charges.set_arriving(0)
+        self._charges.request_dispatched()
+        try:
+            return await self._connections.scheduler.in_turns(self.share, handler(request))
+        finally:
+            self._charges.release(size)
+
+    # Reading
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self.share.principal is Principal.NONE:
+            self._unauthenticated_bytes += nbytes
+            if self._unauthenticated_bytes > MAX_UNAUTHENTICATED_BYTES:
+                self.evict()
+                return
+        self._arriving_bytes += nbytes
+        self._charges.set_arriving(self._arriving_bytes)
+        self._http.data_received(bytes(self._buffer[:nbytes]))
+        if not self._charges.is_paused and not self._charges.may_use(self._arriving_bytes):
+            self._charges.is_paused = True
+            self._transport.pause_reading()
+            self._charges.wait_to_read(self._arriving_bytes, self._resume_reading)
+
+    def _resume_reading(self) -> None:
+        self._charges.is_paused = False
+        self._transport.resume_reading()
+
+    # Writing
+
+    def buffered_bytes(self) -> int:
+        """Returns the number of written bytes that have not been sent."""
+        return self._transport.get_write_buffer_size()
+
+    def pause_writing(self) -> None:
+        self._charges.add_unsent(self.buffered_bytes())
+        self._http.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._charges.all_sent()
+        self._http.resume_writing()
+
+    # Opening and closing
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._http.connection_made(transport)
+        self._connections.unauthenticated.add(self.evict)
+
+    def evict(self) -> None:
+        """Closes the connection immediately."""
+        self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connections.unauthenticated.remove(self.evict)
+        self._charges.close()
+        self._http.connection_lost(exc)
+
+
+@web.middleware
+async def overload_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Passes every request to its `HttpConnection`."""
+    if request.transport is None:
+        raise ConnectionError("The client has disconnected.")
+    return await cast(HttpConnection, request.transport.get_protocol()).handle(request, handler)

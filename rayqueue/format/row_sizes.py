@@ -1,0 +1,66 @@
+"""The exact size of each row of a batch, which can be far from the average if it has strings or lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue.format.column_types import is_text_or_bytes, value_offsets
+
+Sizes = npt.NDArray[np.float64]
+# Returns the size of one value of a type, without the bytes of a string and without nested values.
+ValueSize = Callable[[pa.DataType], float]
+
+
+def stored_size(kind: pa.DataType) -> float:
+    """Is the `ValueSize` for Arrow's layout, without validity bitmaps. A boolean takes an eighth of a byte."""
+    types = pa.types
+    if types.is_null(kind) or types.is_struct(kind) or types.is_fixed_size_list(kind):
+        return 0
+    if types.is_large_list(kind) or types.is_large_string(kind) or types.is_large_binary(kind):
+        return 8
+    return 4 if types.is_nested(kind) or _has_variable_bytes(kind) else float(kind.bit_width / 8)
+
+
+def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, byte_size: float = 1) -> Sizes:
+    """Returns the size of each row.
+
+    Args:
+        columns: Valid arrays of the same length, with storage types. There must be at least one.
+        value_size: The size of each value, at any depth.
+        byte_size: The size of each byte of a string or a binary value.
+    """
+
+    def add(array: pa.Array, bounds: npt.NDArray[np.int64]) -> None:
+        """Adds the values from `bounds[row]` up to `bounds[row + 1]` to each row."""
+        nonlocal fixed_size
+        kind = array.type
+        if bounds is rows:
+            fixed_size += value_size(kind)
+        else:
+            np.add(ends, bounds * float(value_size(kind)), out=ends)
+        if pa.types.is_struct(kind):
+            for index in range(kind.num_fields):
+                add(array.field(index), bounds)
+        elif pa.types.is_fixed_size_list(kind):
+            add(array.values, (bounds + array.offset) * kind.list_size)
+        elif pa.types.is_nested(kind):
+            if len(array.values):
+                add(array.values, value_offsets(array)[bounds])
+        elif _has_variable_bytes(kind):
+            offsets = value_offsets(array)
+            if offsets[0] != offsets[-1]:
+                np.add(ends, (offsets if bounds is rows else offsets[bounds]) * float(byte_size), out=ends)
+
+    rows = np.arange(len(columns[0]) + 1, dtype=np.int64)
+    fixed_size, ends = 0.0, np.zeros(len(rows))
+    for column in columns:
+        add(column, rows)
+    return np.diff(ends) + fixed_size
+
+
+def _has_variable_bytes(kind: pa.DataType) -> bool:
+    return is_text_or_bytes(kind) and not pa.types.is_fixed_size_binary(kind)
