@@ -29,6 +29,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
+from rayqueue.errors import BrokerNotAvailable
+
 T = TypeVar("T")
 Result = TypeVar("Result")
 Step = Callable[[], None]
@@ -64,14 +66,18 @@ class Share:
         principal: What the peer has authenticated as.
         steps: The steps that wait for a turn, in the order in which they run.
         turn_s: The moving average of the CPU time of its turns.
+        calls: The number of calls that `map_in_steps` is running for the connection.
+        is_closed: Whether the connection has closed.
     """
 
-    __slots__ = ("principal", "steps", "turn_s")
+    __slots__ = ("calls", "is_closed", "principal", "steps", "turn_s")
 
     def __init__(self, principal: Principal = Principal.NONE) -> None:
         self.principal = principal
         self.steps: deque[Step] = deque()
         self.turn_s = 0.0
+        self.calls = 0
+        self.is_closed = False
 
 
 class _Lane:
@@ -249,18 +255,25 @@ async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
 async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterable[T]) -> list[Result]:
     """Returns the result of `function` for each item, in the order of the items.
 
-    `CONCURRENT_CALLS` calls overlap their waiting. In a handler, their steps belong to the handler's connection.
+    About `CONCURRENT_CALLS` calls overlap their waiting. In a handler, that number applies to the whole connection, and
+    the calls run in its turns.
+
+    Raises:
+        BrokerNotAvailable: The handler's connection has closed, so the remaining items were skipped.
     """
-    handler = _current_handler.get()
+    scheduler, share = _current_handler.get() or (None, Share())
 
     async def call(item: T) -> Result:
-        if handler is None:
-            return await function(item)
-        scheduler, share = handler
-        return await scheduler.in_turns(share, function(item))
+        return await (function(item) if scheduler is None else scheduler.in_turns(share, function(item)))
 
     results: list[Result] = []
     remaining = iter(items)
-    while calls := [call(item) for item in islice(remaining, CONCURRENT_CALLS)]:
-        results += await asyncio.gather(*calls)
+    while step := list(islice(remaining, max(1, CONCURRENT_CALLS - share.calls))):
+        if share.is_closed and results:
+            raise BrokerNotAvailable("The client has disconnected.")
+        share.calls += len(step)
+        try:
+            results += await asyncio.gather(*map(call, step))
+        finally:
+            share.calls -= len(step)
     return results

@@ -704,6 +704,7 @@ class ServerConnection(Connection):
             log.error("Failed to handle a request of %r", self, exc_info=exc)
         self._server.connection_closed(self)
         super().connection_lost(exc)
+        self.share.is_closed = True
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self.charges.close()

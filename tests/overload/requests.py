@@ -1,0 +1,252 @@
+"""Builds the largest legal requests of an API from its declaration, so that a new API needs no code here.
+
+An API gets one request for each of its lists, in which that list is as long as the limits allow. A nested list gets a
+second request, in which the enclosing list is long too. Further requests have the longest bytes, and no lists at all.
+The name of a field decides its value, so that the requests refer to a real topic and a real group.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import pkgutil
+import types
+import typing
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from rayqueue import protocol
+from rayqueue.errors import ProtocolError
+from rayqueue.net import framing
+from rayqueue.protocol import replica
+from rayqueue.protocol.api import HANDSHAKE, MAX_SHORT_LIST, Api, encode
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import KafkaApi
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, load_schemas
+from rayqueue.server.kafka.server import MAX_REQUEST_BYTES
+from tests.kafka.support import build_batch, produce_request, request_frame
+from tests.wire.client import Batch, records
+
+Path = tuple[str, ...]
+
+ENCLOSING_LENGTH = 100
+RECORD_BYTES = 500_000
+
+_MODULES = [importlib.import_module(one.name) for one in pkgutil.iter_modules(protocol.__path__, "rayqueue.protocol.")]
+_DECLARED = {api.key: api for module in _MODULES for api in vars(module).values() if isinstance(api, Api)}
+NATIVE_APIS = [api for _, api in sorted(_DECLARED.items()) if not api.members_only and api is not HANDSHAKE]
+KAFKA_APIS = list(apis.SUPPORTED.values())
+
+
+@dataclass(frozen=True)
+class Target:
+    """What the requests refer to.
+
+    Attributes:
+        max_request_bytes: The cluster's `socket.request.max.bytes`.
+    """
+
+    topic: str
+    topic_id: bytes
+    partitions: int
+    group: str
+    max_request_bytes: int
+
+
+@dataclass
+class Builder:
+    """Chooses the values of one request.
+
+    Attributes:
+        lengths: The length of each list that does not have one item.
+        bytes_length: The length of every field of bytes.
+        omits_lists: Whether lists are null where that is allowed, which usually asks for everything, or else empty.
+        lists: The limit of each list that the builder has seen.
+    """
+
+    api_name: str
+    target: Target
+    lengths: dict[Path, int] = field(default_factory=dict)
+    bytes_length: int = 0
+    omits_lists: bool = False
+    lists: dict[Path, int] = field(default_factory=dict)
+
+    def items(self, path: Path, limit: int, nullable: bool, build: Callable[[int], Any]) -> list[Any] | None:
+        self.lists[path] = limit
+        if self.omits_lists:
+            return None if nullable else []
+        return list(map(build, range(self.lengths.get(path, 1))))
+
+    def text(self, path: Path, number: int) -> str:
+        """Returns the real name for the first item of a list, and distinct unknown names for the others."""
+        if number or self.api_name == "DeleteTopics":
+            return f"unknown-{number}"
+        return self.target.group if "group" in path[-1] or "key" in path[-1] else self.target.topic
+
+    def topic_id(self, number: int) -> bytes:
+        return number.to_bytes(16) if self.api_name == "DeleteTopics" else self.target.topic_id
+
+    def integer(self, path: Path, number: int) -> int:
+        name = path[-1]
+        if "timeout" in name or "wait" in name:
+            return 10_000
+        if "bytes" in name or name in ("credit", "limit", "end", "last", "splits", "response_partition_limit"):
+            return 1 << 30
+        if name == "subscription":
+            return number + 1
+        if name == "resource_type":
+            return 2  # A topic.
+        if name in ("partitions", "num_partitions", "replication_factor") and self.api_name == "CreateTopics":
+            return 1
+        return number % self.target.partitions if "partition" in name or name == "index" else 0
+
+    def boolean(self, path: Path) -> bool:
+        return path[-1] == "validate_only" or path[-1].startswith("include")
+
+    def native(self, kind: inspect.Type, path: Path = (), number: int = 0, nullable: bool = False) -> Any:
+        """Returns a value for a type of msgspec."""
+        match kind:
+            case inspect.StructType():
+                return [self.native(one.type, (*path, one.name), number) for one in kind.fields]
+            case inspect.UnionType():
+                return self.native(kind.types[0], path, number, kind.includes_none)
+            case inspect.ListType():
+                item = kind.item_type
+                return self.items(path, kind.max_length, nullable, lambda at: self.native(item, path, at))
+            case inspect.TupleType():
+                return [self.native(one, (*path, "partition"), number) for one in kind.item_types]
+            case inspect.DictType():
+                key, value = kind.key_type, kind.value_type
+                pairs = self.items(
+                    path, kind.max_length, False, lambda at: (self.native(key, path, at), self.native(value, path, at))
+                )
+                return dict(pairs or ())
+            case inspect.BytesType():
+                return self.topic_id(number) if kind.max_length == 16 else bytes(self.bytes_length)
+            case inspect.StrType():
+                return self.text(path, number)
+            case inspect.IntType():
+                return min(self.integer(path, number), kind.le or 1 << 62)
+            case inspect.BoolType():
+                return self.boolean(path)
+        raise NotImplementedError(f"Add a value for {kind} to the overload suite.")
+
+    def kafka(self, entity: Any, path: Path = (), number: int = 0) -> dict[str, Any]:
+        """Returns a message for a dataclass of kio."""
+        fields = [one for one in dataclasses.fields(entity) if "tag" not in one.metadata]
+        return {one.name: self._kafka_field(one, (*path, one.name), number) for one in fields}
+
+    def _kafka_field(self, declared: dataclasses.Field[Any], path: Path, number: int) -> Any:
+        annotation, name = declared.type, declared.metadata.get("kafka_type")
+        if nullable := typing.get_origin(annotation) in (types.UnionType, typing.Union):
+            annotation = typing.get_args(annotation)[0]
+        if typing.get_origin(annotation) is not tuple:
+            return None if nullable and name in (None, "string") else self._kafka_value(annotation, name, path, number)
+        item = typing.get_args(annotation)[0]
+        return self.items(path, MAX_ELEMENTS, nullable, lambda at: self._kafka_value(item, name, path, at))
+
+    def _kafka_value(self, annotation: Any, name: str | None, path: Path, number: int) -> Any:
+        match name:
+            case None:
+                return self.kafka(annotation, path, number)
+            case "string":
+                return self.text(path, number)
+            case "uuid":
+                return self.topic_id(number)
+            case "bytes":
+                return bytes(self.bytes_length)
+            case "records":
+                return _SMALL_BATCH
+            case "bool":
+                return self.boolean(path)
+        return self.integer(path, number)
+
+
+_SMALL_BATCH = build_batch([b"v"], timestamp=-1)
+
+
+def _largest(build: Callable[[int], bytes | None], limit: int) -> bytes | None:
+    """Returns the result of `build` for about the largest argument for which it is not None."""
+    low, best = 1, build(1)
+    while best is not None and low < limit:
+        for larger in (min(limit, low * 8), min(limit, low * 2), min(limit, low * 5 // 4 + 1)):
+            if (frame := build(larger)) is not None:
+                low, best = larger, frame
+                break
+        else:
+            break
+    return best
+
+
+def _variants(name: str, target: Target, to_frame: Callable[[Builder], bytes | None]) -> list[bytes]:
+    """Returns the distinct frames of an API. `to_frame` returns None for a request that exceeds a limit."""
+
+    def candidates() -> Iterator[bytes | None]:
+        yield to_frame(simple := Builder(name, target))
+        yield to_frame(Builder(name, target, omits_lists=True))
+        yield _largest(lambda size: to_frame(Builder(name, target, bytes_length=size)), target.max_request_bytes)
+        for path, limit in simple.lists.items():
+            outer = [one for one in simple.lists if one != path and path[: len(one)] == one]
+            for lengths in ({}, *({one: ENCLOSING_LENGTH} for one in outer)):
+                yield _largest(lambda n, at=path, rest=lengths: to_frame(Builder(name, target, rest | {at: n})), limit)
+
+    return list(dict.fromkeys(filter(None, candidates())))
+
+
+def native_frames(api: Api[Any, Any], target: Target) -> list[bytes]:
+    """Returns the largest requests of a native API."""
+    if api is replica.PRODUCE:  # Its batches must match the buffers of the frame.
+        large = target.max_request_bytes // (RECORD_BYTES + 1000)
+        return [_native_produce(target, MAX_SHORT_LIST, 1), _native_produce(target, large, RECORD_BYTES)]
+
+    def to_frame(builder: Builder) -> bytes | None:
+        message = encode(builder.native(inspect.type_info(api.request)))
+        if len(message) > api.max_bytes:
+            return None
+        try:
+            api.decode_request(message)
+        except msgspec.ValidationError:
+            return None
+        return _native_frame(api, message)
+
+    return _variants(api.name, target, to_frame)
+
+
+def _native_frame(api: Api[Any, Any], message: bytes, buffers: Any = ()) -> bytes:
+    header = framing.REQUEST_HEADER.pack(api.key, api.version, 1, framing.NO_CLIENT_ID)
+    return b"".join(framing.build_frame(header, message, buffers))
+
+
+def _native_produce(target: Target, count: int, size: int) -> bytes:
+    message = records([bytes(size)]).serialize()
+    batches = [Batch(target.topic_id, message, partition=at % target.partitions).header() for at in range(count)]
+    return _native_frame(replica.PRODUCE, encode(replica.ProduceRequest(1, 10_000, batches)), [message] * count)
+
+
+def kafka_frames(api: KafkaApi, target: Target) -> list[bytes]:
+    """Returns the largest requests of a Kafka API, in its lowest and its highest version."""
+    frames = [frame for version in {api.min_version, api.max_version} for frame in _kafka_frames(api, version, target)]
+    if api is apis.PRODUCE:
+        batch = build_batch([bytes(RECORD_BYTES)] * (target.max_request_bytes // (RECORD_BYTES + 1000)), timestamp=-1)
+        frames.append(request_frame(api, api.min_version, produce_request(target.topic, batch)))
+    return frames
+
+
+def _kafka_frames(api: KafkaApi, version: int, target: Target) -> list[bytes]:
+    schema, _ = load_schemas(api.key, version)
+    entity = importlib.import_module("kio.index").load_request_schema(api.key, version)
+
+    def to_frame(builder: Builder) -> bytes | None:
+        body = builder.kafka(entity) | {"acks": 1}
+        try:
+            schema.decode(schema.encode(body, bytearray()))
+        except ProtocolError:
+            return None
+        frame = request_frame(api, version, body)
+        return frame if len(frame) <= MAX_REQUEST_BYTES else None
+
+    return _variants(api.name, target, to_frame)

@@ -1,0 +1,189 @@
+"""Floods a cluster on Ray with the largest requests of every API. `make overload` runs this file alone."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+from urllib.parse import urlsplit
+
+import psutil
+import pytest
+
+import rayqueue
+from rayqueue.cluster import Cluster
+from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
+from rayqueue.net import framing
+from rayqueue.protocol import controller, groups
+from rayqueue.protocol.api import HandshakeRequest, encode
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.metrics import BUCKETS_S, METRICS
+from rayqueue.testing import wait_until
+from tests.acceptance.ray_processes import RAY_TIMEOUT
+from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
+from tests.overload.flood import Flood
+from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frames
+from tests.raw_connection import RawConnection, call
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
+
+PARTITIONS = 1_000
+MAX_REQUEST_BYTES = 16 << 20
+CONFIG = {
+    "num.replica.actors": 1,
+    "num.standby.replica.actors": 0,
+    "socket.request.max.bytes": MAX_REQUEST_BYTES,
+    "queued.max.bytes": 64 << 20,
+    "auto.leader.rebalance.enable": False,
+}
+# This covers `queued.max.bytes`, one request beyond it, the libraries that Kafka clients need, and free heap memory.
+MAX_GROWTH_BYTES = 500 << 20
+FLOOD_S = 2.0  # Longer than `broker.session.timeout.ms`.
+NATIVE_GREETING = b"".join(framing.build_frame(framing.handshake_header(0, "flood"), encode(HandshakeRequest())))
+KAFKA_GREETING = request_frame(apis.API_VERSIONS, 0, {})
+
+
+@dataclass
+class Server:
+    """A process that the suite overloads."""
+
+    role: str
+    address: tuple[str, int]
+    process: psutil.Process
+    initial_bytes: int
+
+
+class World:
+    """A cluster with two brokers. The topic "wide" and the group are on broker 0, and "watched" is on both."""
+
+    def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient) -> None:
+        self._cluster, self._admin = cluster, admin
+        admin.create_topic("watched", partitions=2, replication_factor=2)
+        admin.create_topic("wide", partitions=PARTITIONS, replication_factor=1)
+        bootstrap = _address(cluster.bootstrap_servers.split(",")[0])
+        topic_id = call(*bootstrap, controller.METADATA, controller.MetadataRequest(["wide"])).topics[0].topic_id
+        self.leader = admin.describe_topic("wide").partitions[0].leader
+        with rayqueue.Consumer(cluster=cluster.name, group_id="first") as consumer:
+            consumer.committed([rayqueue.TopicPartition("wide", 0)], RAY_TIMEOUT)
+        wait_until(lambda: len(self._running({"groups", "console"})) == 3, RAY_TIMEOUT, "all processes")
+        find = groups.FindGroupCoordinatorRequest
+        names = (f"group-{number}" for number in count())
+        group = next(n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader)
+        self.target = Target("wide", topic_id, PARTITIONS, group, MAX_REQUEST_BYTES)
+        with rayqueue.Producer(cluster=cluster.name) as producer:
+            for number in range(200):
+                producer.produce("wide", bytes(100_000), partition=0)
+                producer.produce("wide", b"v", partition=number)
+        self.servers = {}
+        for one in self._running({"coordinator", "broker", "replica", "groups", "console"}):
+            if one.broker_id == self.leader or one.quorum_role == "active" or one.role == "console":
+                process = psutil.Process(one.pid)
+                self.servers[one.role] = Server(one.role, _address(one.endpoint), process, process.memory_info().rss)
+
+    def _running(self, roles: set[str]) -> list[Any]:
+        return [one for one in self._cluster.status().processes if one.role in roles and one.state == "running"]
+
+    def leaders(self) -> Any:
+        """Returns everything that a failover would change."""
+        metadata = call(*self.servers["coordinator"].address, controller.METADATA, controller.MetadataRequest(["watched"]))
+        partitions = [(one.leader, one.leader_epoch, one.incarnation) for one in metadata.topics[0].partitions]
+        return partitions, metadata.coordinator_epoch, [server.process.is_running() for server in self.servers.values()]
+
+    def run(self, flood: Flood, until_closed: bool = False) -> None:
+        """Runs a flood until it has had responses, and checks that the cluster has not suffered from it."""
+        peaks = dict.fromkeys(self.servers, 0)
+
+        def measure() -> None:
+            for role, server in self.servers.items():
+                peaks[role] = max(peaks[role], server.process.memory_info().rss - server.initial_bytes)
+
+        before, end_s = self.leaders(), time.monotonic() + FLOOD_S
+        with closing(flood):
+            while flood.open_connections and (time.monotonic() < end_s or not flood.received_bytes):
+                flood.poll(0.05)
+                measure()
+        while any(self._is_busy()):
+            measure()
+        print("DBG", flood.open_connections, flood.received_bytes, {r: p >> 20 for r, p in peaks.items()}, round(time.monotonic() - end_s, 1), self.dbg())
+        assert self.leaders() == before
+        assert {role: size for role, size in peaks.items() if size > MAX_GROWTH_BYTES} == {}
+        assert flood.received_bytes, "The servers answered no request."
+
+    def dbg(self):
+        out = {}
+        for role, s in self.servers.items():
+            if role != "console":
+                c = call(*s.address, METRICS, [], (self.dir / "member-token").read_text().strip()).loop_delay.counts
+                p = getattr(s, "p", [0] * len(c)); s.p = c
+                out[role] = max([[*BUCKETS_S, 99][i] for i in range(len(c)) if c[i] > p[i]], default=0)
+        return out
+
+    def _is_busy(self) -> list[bool]:
+        """Returns for each server whether it is still working off the requests of a flood."""
+        before = [sum(server.process.cpu_times()[:2]) for server in self.servers.values()]
+        time.sleep(0.3)
+        after = [sum(server.process.cpu_times()[:2]) for server in self.servers.values()]
+        return [end - start > 0.04 for start, end in zip(before, after, strict=True)]
+
+
+def _address(endpoint: str) -> tuple[str, int]:
+    url = urlsplit(f"//{endpoint}")
+    return url.hostname, url.port
+
+
+@pytest.fixture(scope="module")
+def world(ray_connection: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    with (
+        rayqueue.start("overload", 2, (d := tmp_path_factory.mktemp("cluster")), CONFIG) as cluster,
+        rayqueue.AdminClient(cluster=cluster.name) as admin,
+    ):
+        World.dir = d
+        yield World(cluster, admin)
+
+
+@pytest.fixture
+def connections(soak: int) -> int:
+    """The number of connections to each server."""
+    return min(300, 48 * soak)
+
+
+@pytest.mark.parametrize("api", NATIVE_APIS, ids=lambda api: api.name)
+def test_native_api(world: World, connections: int, api: Any) -> None:
+    flood, frames = Flood(), native_frames(api, world.target)
+    for server in world.servers.values():
+        if server.role != "console":
+            with closing(RawConnection(*server.address)) as connection:
+                if api.key in connection.handshake.api_versions:
+                    flood.add_many(connections, server.address, NATIVE_GREETING, frames)
+    world.run(flood)
+
+
+@pytest.mark.parametrize("api", KAFKA_APIS, ids=lambda api: api.name)
+def test_kafka_api(world: World, connections: int, api: Any) -> None:
+    flood, frames = Flood(), kafka_frames(api, world.target)
+    flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, frames)
+    flood.add_many(len(frames), world.servers["broker"].address, KAFKA_GREETING, frames)  # It has the same handlers.
+    flood.add(world.servers["replica"].address, b"", KAFKA_GREETING, reads=True) if api is apis.SASL_AUTHENTICATE else None
+    world.run(flood)
+
+
+def test_kafka_consumers_that_stop_reading(world: World) -> None:
+    flood, address = Flood(), world.servers["replica"].address
+    body = fetch_request("wide", 0, partition_max_bytes=16 << 20) | {"max_bytes": 16 << 20}
+    for number in range(301):
+        flood.add(address, KAFKA_GREETING, request_frame(apis.FETCH, FETCH_VERSION, body), reads=number == 300)
+    world.run(flood)
+
+
+def test_console(world: World, connections: int) -> None:
+    headers = "HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    paths = ("/metrics", "/api/topics/wide", "/api/topics/wide/messages", "/vendor/chart.js", "/" + "a" * 200_000)
+    frames = [f"GET {path} {headers}\r\n".encode() for path in paths]
+    body = b'{"token": "%s"}' % (b"a" * (MAX_HTTP_BODY_BYTES - 100))
+    frames.append(f"POST /api/session {headers}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+    flood = Flood()
+    flood.add_many(4 * connections, world.servers["console"].address, b"", frames)
+    world.run(flood)
