@@ -10,6 +10,7 @@
 #   make compat          Run Kafka's tools and outside client suites (requires Java, Maven, Go and Node.js)
 #   make coverage        Measure the test coverage of the state machines
 #   make soak            Run long randomized, crash and simulation tests
+#   make overload        Flood a cluster on Ray with the largest requests of every API (part of soak)
 #   make chaos           Inject random faults into a cluster on Ray
 #   make chaos-check     Run fixed chaos seeds and a planted bug
 #   make bench           Run the benchmarks
@@ -40,7 +41,7 @@ DOCS := $(VENV)/.installed-docs
 TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
-.PHONY: bench bench-multihost lint format types wheel clean distclean
+.PHONY: overload bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -127,6 +128,10 @@ SEEDS ?= 5000
 soak: $(TUTORIAL)
 	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "not compat" --ignore tests/chaos $(ARGS)
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
+
+# RAYQUEUE_SOAK multiplies the number of connections, up to 300. ARGS="-k Metadata" selects APIs.
+overload: $(DEV)
+	$(BIN)/python -m pytest -m soak tests/overload $(ARGS)
 
 # Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk
 # that fills up. chaos-check runs fixed seeds and checks that the suite finds a planted bug.

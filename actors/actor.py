@@ -433,6 +433,8 @@ class Actor(ABC, Generic[Options]):
             health=self._handle_report_health(request),
             loop_delay=self._loop_delay,
             connections=server.count_connections(),
+            client_bytes={"requests": server.memory.request_bytes, "responses": server.memory.response_bytes},
+            evictions=server.memory.evictions,
             requests={"native": dict(server.request_durations), "kafka": dict(server.kafka_request_durations)},
         )
         await self.add_metrics(metrics)

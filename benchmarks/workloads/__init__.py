@@ -11,6 +11,7 @@ from benchmarks.workloads import (
     failover,
     idle,
     latency,
+    overload,
     ray_data,
     ray_queue,
     records,
@@ -36,6 +37,7 @@ WORKLOADS: list[Workload] = [
     ray_queue.WORKLOAD,
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
+    overload.WORKLOAD,
     # Three brokers
     batches.PRODUCE_RF3,
     latency.RF3,

@@ -22,7 +22,7 @@ LEAD_IN_S = 0.2  # The records at the start of a round are not measured.
 
 
 @contextlib.contextmanager
-def _sender(clients: Clients, topic: str, settings: Settings) -> Iterator[Callable[..., Transfer]]:
+def sender(clients: Clients, topic: str, settings: Settings) -> Iterator[Callable[..., Transfer]]:
     with clients.writer(topic, settings) as writer:
         for number in range(100):  # These records open the connections to all leaders.
             writer.send(b"", b"key-%d" % number)
@@ -31,7 +31,7 @@ def _sender(clients: Clients, topic: str, settings: Settings) -> Iterator[Callab
 
 
 @contextlib.contextmanager
-def _receiver(clients: Clients, topic: str) -> Iterator[Callable[[int], Sequence[int]]]:
+def receiver(clients: Clients, topic: str) -> Iterator[Callable[[int], Sequence[int]]]:
     with clients.reader(topic, {}) as reader:
         reader.read(0.05)  # Opens the connections.
         yield functools.partial(receive_latencies, reader)
@@ -71,8 +71,8 @@ def _workload(
             topic, node = topics[system], client_nodes[system]
             # The sender and the receiver run on the same node, because they must share a clock.
             with (
-                session.worker(node, 0).prepare(_sender, system.clients, topic, settings) as send,
-                session.worker(node, 1).prepare(_receiver, system.clients, topic) as receive,
+                session.worker(node, 0).prepare(sender, system.clients, topic, settings) as send,
+                session.worker(node, 1).prepare(receiver, system.clients, topic) as receive,
             ):
                 # A batch with a single record takes up to 1 KB in the log.
                 session.prepare_page_cache(records * 1000, brokers)

@@ -378,6 +378,20 @@ RAYQUEUE_FAMILIES = (
         "Number of accepted connections. The peer is a native client, a kafka client or a member of the cluster.",
         lambda metrics: (((peer,), count) for peer, count in metrics.connections.items()),
     ),
+    _process(
+        "rayqueue_client_memory_bytes",
+        "gauge",
+        ("direction",),
+        "Memory for the requests or the responses of clients. Each direction may use half of queued.max.bytes.",
+        lambda metrics: (((direction,), size) for direction, size in metrics.client_bytes.items()),
+    ),
+    _process(
+        "rayqueue_stalled_connections_closed_total",
+        "counter",
+        (),
+        "Number of clients that were disconnected because they did not send or read while memory was short.",
+        lambda metrics: [((), metrics.evictions)],
+    ),
     Family(
         "rayqueue_topic_size_bytes",
         "gauge",

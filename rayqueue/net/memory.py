@@ -69,6 +69,11 @@ class MemoryAccount:
         self._check_is_scheduled = False
 
     @property
+    def request_bytes(self) -> int:
+        """The size of all requests."""
+        return self.arriving_bytes + self.held_bytes
+
+    @property
     def responses_are_full(self) -> bool:
         """Whether the responses exceed their budget."""
         return 2 * self.response_bytes >= self.limit_bytes

@@ -64,20 +64,22 @@ class Share:
 
     Attributes:
         principal: What the peer has authenticated as.
+        has_disconnected: Returns whether the peer is gone, so that it cannot receive a response.
         steps: The steps that wait for a turn, in the order in which they run.
         turn_s: The moving average of the CPU time of its turns.
         calls: The number of calls that `map_in_steps` is running for the connection.
-        is_closed: Whether the connection has closed.
     """
 
-    __slots__ = ("calls", "is_closed", "principal", "steps", "turn_s")
+    __slots__ = ("calls", "has_disconnected", "principal", "steps", "turn_s")
 
-    def __init__(self, principal: Principal = Principal.NONE) -> None:
+    def __init__(
+        self, principal: Principal = Principal.NONE, has_disconnected: Callable[[], bool] = lambda: False
+    ) -> None:
         self.principal = principal
+        self.has_disconnected = has_disconnected
         self.steps: deque[Step] = deque()
         self.turn_s = 0.0
         self.calls = 0
-        self.is_closed = False
 
 
 class _Lane:
@@ -269,7 +271,7 @@ async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterab
     results: list[Result] = []
     remaining = iter(items)
     while step := list(islice(remaining, max(1, CONCURRENT_CALLS - share.calls))):
-        if share.is_closed and results:
+        if results and share.has_disconnected():
             raise BrokerNotAvailable("The client has disconnected.")
         share.calls += len(step)
         try:

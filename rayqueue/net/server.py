@@ -13,6 +13,7 @@ import hmac
 import inspect
 import logging
 import mmap
+import select
 import socket
 import ssl
 import time
@@ -65,6 +66,9 @@ MAX_UNAUTHENTICATED_WITH_TLS = 2_000  # An incomplete TLS handshake takes about 
 
 # A rejected peer has this long to read the error.
 LINGER_S = 2.0
+# The member that forwards a client's request charges its memory, but only until its own timeout. A request that has
+# waited this long for its turn is therefore rejected, so that such requests cannot pile up.
+MAX_FORWARDED_WAIT_S = 10.0
 
 # The objects of a decoded message take about this many times its size, and a running handler takes a fixed amount.
 DECODED_SIZE_FACTOR = 16
@@ -301,7 +305,7 @@ class Server:
         started_s = time.perf_counter()
         if api.is_client_work and connection.principal is Principal.MEMBER:
             # A member's frames never wait, because its heartbeats use the same connection.
-            response = _call(handler, request)
+            response = self._handle_forwarded(handler, request, self.scheduler.clock())
         else:
             try:
                 response = handler(request)
@@ -338,10 +342,11 @@ class Server:
             connection.respond(correlation_id, outcome)
         self.request_durations[api.name].observe(time.perf_counter() - started_s)
 
-
-async def _call(handler: Callable[[Any], Any], request: Any) -> Any:
-    response = handler(request)
-    return await response if inspect.isawaitable(response) else response
+    async def _handle_forwarded(self, handler: Callable[[Any], Any], request: Any, arrived_s: float) -> Any:
+        if self.scheduler.clock() - arrived_s > MAX_FORWARDED_WAIT_S:
+            raise BrokerNotAvailable(f"The {self.identity.role} is overloaded. Retry later.")
+        response = handler(request)
+        return await response if inspect.isawaitable(response) else response
 
 
 def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
@@ -378,7 +383,7 @@ class ServerConnection(Connection):
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
         self.scheduler = server.scheduler
-        self.share = Share()
+        self.share = Share(has_disconnected=self._has_disconnected)
         self.charges = Charges(server.memory, self)
         self.request_bytes = 0
         self._server = server
@@ -408,6 +413,14 @@ class ServerConnection(Connection):
         """Whether both ends have the same address, which suggests that the peer runs on this host."""
         own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
         return bool(own and peer and own[0] == peer[0])
+
+    def _has_disconnected(self) -> bool:
+        """Returns whether the peer is gone. The event loop does not report that while reading is paused."""
+        if self.transport.is_closing() or (sock := self.transport.get_extra_info("socket")) is None:
+            return self.transport.is_closing()
+        poller = select.poll()
+        poller.register(sock.fileno(), getattr(select, "POLLRDHUP", select.POLLHUP))
+        return bool(poller.poll(0))
 
     def start_handler(self, handler: Awaitable[None], size: int, awaited: Awaitable[Any] | None = None) -> None:
         """Runs a handler in the turns of this connection.
@@ -635,7 +648,7 @@ class ServerConnection(Connection):
                 request = api.decode_request(message)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise malformed(api.request, error) from error
-            self.request_bytes = len(message) * DECODED_SIZE_FACTOR
+            self.request_bytes = 0 if is_member else len(message) * DECODED_SIZE_FACTOR
             self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
             self._correlation_id = 0
         finally:
@@ -704,7 +717,6 @@ class ServerConnection(Connection):
             log.error("Failed to handle a request of %r", self, exc_info=exc)
         self._server.connection_closed(self)
         super().connection_lost(exc)
-        self.share.is_closed = True
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self.charges.close()

@@ -90,6 +90,8 @@ class ProcessMetrics(msgspec.Struct, array_like=True):
         loop_delay: The delays of a periodic timer on the event loop.
         connections: The number of open connections by kind: "native", "kafka" or "member".
         requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
+        client_bytes: The memory that clients are charged for, by direction: "requests" or "responses".
+        evictions: The number of clients that were disconnected because they had stalled while that memory was short.
         replica: Only for a replica actor.
         disk: Only for a broker whose disk has responded.
         shards: For a group coordinator, the groups of each shard that it has loaded.
@@ -102,6 +104,8 @@ class ProcessMetrics(msgspec.Struct, array_like=True):
     replica: ReplicaMetrics | None = None
     disk: DiskMetrics | None = None
     shards: dict[int, list[DescribeGroupResponse]] = {}
+    client_bytes: dict[str, int] = {}
+    evictions: int = 0
 
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

@@ -5,8 +5,10 @@ It creates topics automatically, allocates producer ids, and finds group coordin
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
@@ -30,6 +32,22 @@ GROUP_COORDINATOR_WAIT_S = 0.2
 CreateTopics = Callable[[rpc.CreateTopicsRequest], Awaitable[rpc.TopicsResponse]]
 
 
+class _SharedCall:
+    """Runs a coroutine function once for all callers that overlap.
+
+    The coordinator serves the requests of members without delay, so each client must not cause one of its own.
+    """
+
+    def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._function = function
+        self._task: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._function())
+        await asyncio.shield(self._task)
+
+
 class ClusterService:
     """Serves these requests from an actor's copy of the metadata, and through its connection to the coordinator.
 
@@ -41,6 +59,8 @@ class ClusterService:
         self._metadata = actor.metadata
         self._coordinator = actor.coordinator
         self._producer_ids = range(0)
+        self._allocation = _SharedCall(self.allocate_producer_ids)
+        self._groups_topic_creation = _SharedCall(self._create_groups_topic)
 
     # Topics
 
@@ -62,13 +82,13 @@ class ClusterService:
 
     async def new_producer_id(self) -> int:
         """Returns an id that no other producer has."""
-        if not self._producer_ids:
-            await self.allocate_producer_ids()
+        while not self._producer_ids:
+            await self._allocation.run()
         producer_id, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
         return producer_id
 
     async def allocate_producer_ids(self) -> None:
-        """Fetches a block of unique producer ids. Concurrent calls each fetch a block, which only wastes ids."""
+        """Fetches a block of unique producer ids."""
         request = rpc.AllocateProducerIds(self._options.broker_id)
         block = await self._coordinator.call(rpc.ALLOCATE_PRODUCER_IDS, request, COORDINATOR_TIMEOUT_S)
         self._producer_ids = range(block.first, block.first + block.count)
@@ -78,7 +98,7 @@ class ClusterService:
     async def find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
         """Returns a group's coordinator. It creates a missing offsets topic, and waits briefly for a failover."""
         if GROUPS_TOPIC not in self._metadata.state.topics:
-            await self._create_groups_topic()
+            await self._groups_topic_creation.run()
         try:
             address = find_group_coordinator(self._metadata.state, request)
             if address.leader_epoch > request.failed_epoch:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import http.client
 import ssl
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import trustme
 
 import rayqueue
-from rayqueue.console import security
+from rayqueue.console import connection, security
 from rayqueue.testing import InProcessCluster
 from tests.console.support import Api, Response
 
@@ -122,3 +124,18 @@ def test_read_only_console_with_tls(tmp_path: Path) -> None:
         assert api.get("/api/session").json()["read_only"] is True
         assert api.post(WRITE, {"value": "x"}).error == (403, "Forbidden")
         assert api.get("/api/topics/t/export", format="jsonl").body == b""
+
+
+@pytest.mark.parametrize("limit", ["MAX_UNAUTHENTICATED_REQUESTS", "MAX_UNAUTHENTICATED_BYTES"])
+def test_only_a_connection_without_the_token_has_a_budget(api: Api, monkeypatch, limit: str) -> None:
+    monkeypatch.setattr(connection, limit, 5 if limit.endswith("REQUESTS") else 500)
+
+    def send_requests(headers: dict[str, str]) -> None:
+        with closing(http.client.HTTPConnection(api.url.removeprefix("http://").rstrip("/"))) as client:
+            for _ in range(20):
+                client.request("GET", "/api/session", headers=headers)
+                client.getresponse().read()
+
+    send_requests({"Authorization": f"Bearer {TOKEN}"})
+    with pytest.raises(ConnectionError):
+        send_requests({})

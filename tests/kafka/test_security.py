@@ -11,6 +11,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.protocol.api import HANDSHAKE
+from rayqueue.net.server import MAX_UNAUTHENTICATED_REQUESTS
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.testing import InProcessCluster
@@ -68,6 +69,13 @@ def test_request_before_authentication_closes_the_connection(connection):
 def test_wrong_password_gets_an_error_and_closes_the_connection(connection, password):
     assert authenticate(connection, password)["error_code"] == errors.AuthenticationError.code
     assert_closed(connection)
+
+
+def test_peer_cannot_send_many_requests_without_authenticating(connection):
+    for _ in range(MAX_UNAUTHENTICATED_REQUESTS):
+        assert connection.call(apis.API_VERSIONS, {})["error_code"] == 0
+    with pytest.raises(ConnectionError):
+        connection.call(apis.API_VERSIONS, {})
 
 
 def test_other_mechanism_is_rejected(connection):

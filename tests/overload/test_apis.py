@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import psutil
 import pytest
+import ray
 
 import rayqueue
 from rayqueue.cluster import Cluster
@@ -24,11 +25,12 @@ from rayqueue.protocol.metrics import BUCKETS_S, METRICS
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
+from tests.local_ray import local_ray
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frames
 from tests.raw_connection import RawConnection, call
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
 PARTITIONS = 1_000
 MAX_REQUEST_BYTES = 16 << 20
@@ -71,7 +73,9 @@ class World:
         wait_until(lambda: len(self._running({"groups", "console"})) == 3, RAY_TIMEOUT, "all processes")
         find = groups.FindGroupCoordinatorRequest
         names = (f"group-{number}" for number in count())
-        group = next(n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader)
+        group = next(
+            n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader
+        )
         self.target = Target("wide", topic_id, PARTITIONS, group, MAX_REQUEST_BYTES)
         with rayqueue.Producer(cluster=cluster.name) as producer:
             for number in range(200):
@@ -88,7 +92,9 @@ class World:
 
     def leaders(self) -> Any:
         """Returns everything that a failover would change."""
-        metadata = call(*self.servers["coordinator"].address, controller.METADATA, controller.MetadataRequest(["watched"]))
+        metadata = call(
+            *self.servers["coordinator"].address, controller.METADATA, controller.MetadataRequest(["watched"])
+        )
         partitions = [(one.leader, one.leader_epoch, one.incarnation) for one in metadata.topics[0].partitions]
         return partitions, metadata.coordinator_epoch, [server.process.is_running() for server in self.servers.values()]
 
@@ -107,7 +113,14 @@ class World:
                 measure()
         while any(self._is_busy()):
             measure()
-        print("DBG", flood.open_connections, flood.received_bytes, {r: p >> 20 for r, p in peaks.items()}, round(time.monotonic() - end_s, 1), self.dbg())
+        print(
+            "DBG",
+            flood.open_connections,
+            flood.received_bytes,
+            {r: p >> 20 for r, p in peaks.items()},
+            round(time.monotonic() - end_s, 1),
+            self.dbg(),
+        )
         assert self.leaders() == before
         assert {role: size for role, size in peaks.items() if size > MAX_GROWTH_BYTES} == {}
         assert flood.received_bytes, "The servers answered no request."
@@ -117,7 +130,8 @@ class World:
         for role, s in self.servers.items():
             if role != "console":
                 c = call(*s.address, METRICS, [], (self.dir / "member-token").read_text().strip()).loop_delay.counts
-                p = getattr(s, "p", [0] * len(c)); s.p = c
+                p = getattr(s, "p", [0] * len(c))
+                s.p = c
                 out[role] = max([[*BUCKETS_S, 99][i] for i in range(len(c)) if c[i] > p[i]], default=0)
         return out
 
@@ -135,7 +149,16 @@ def _address(endpoint: str) -> tuple[str, int]:
 
 
 @pytest.fixture(scope="module")
-def world(ray_connection: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def own_ray() -> Iterator[None]:
+    """Connects to a Ray instance whose actors do not check their invariants after every event, which is very slow."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("RAYQUEUE_VALIDATE", raising=False)
+        with local_ray() as address, ray.init(address=address, log_to_driver=False, logging_level="ERROR"):
+            yield
+
+
+@pytest.fixture(scope="module")
+def world(own_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     with (
         rayqueue.start("overload", 2, (d := tmp_path_factory.mktemp("cluster")), CONFIG) as cluster,
         rayqueue.AdminClient(cluster=cluster.name) as admin,
@@ -166,7 +189,9 @@ def test_kafka_api(world: World, connections: int, api: Any) -> None:
     flood, frames = Flood(), kafka_frames(api, world.target)
     flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, frames)
     flood.add_many(len(frames), world.servers["broker"].address, KAFKA_GREETING, frames)  # It has the same handlers.
-    flood.add(world.servers["replica"].address, b"", KAFKA_GREETING, reads=True) if api is apis.SASL_AUTHENTICATE else None
+    flood.add(
+        world.servers["replica"].address, b"", KAFKA_GREETING, reads=True
+    ) if api is apis.SASL_AUTHENTICATE else None
     world.run(flood)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pyarrow as pa
 import pytest
@@ -18,6 +18,7 @@ from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
 from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
+from rayqueue.server.replication.fetch_session import MAX_SUBSCRIPTIONS_PER_PARTITION
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import unique_name
@@ -83,6 +84,30 @@ def test_large_fetch_with_negative_credit_closes_only_its_connection(wire: WireC
     with pytest.raises(errors.ProtocolError):
         wire.connect(topic).call(FETCH, FetchRequest([], list(range(2 * ITEMS_PER_STEP)), -1), TIMEOUT_S)
     assert not produce(wire.connect(topic), batch_of(topic, [b"a"])).error
+
+
+def test_connection_cannot_subscribe_to_one_partition_many_times(wire: WireClient, topic: TopicInfo):
+    count, reader = MAX_SUBSCRIPTIONS_PER_PARTITION + 1, Reader(wire.connect(topic))
+    wanted = [FetchPartition(number, topic.topic_id, 0, 0, -1, False) for number in range(1, count + 1)]
+    reader.connection.send(FETCH, FetchRequest(wanted, [], 0))
+    assert {part.subscription: error_of(part) for part in reader.receive() if part.error} == {
+        count: errors.ProtocolError
+    }
+    reader.connection.send(FETCH, FetchRequest(wanted[-1:], [1], 0))
+    assert [(part.subscription, part.error) for part in reader.receive()] == [(count, 0)]
+
+
+def test_partition_rejects_a_new_producer_while_too_many_are_active(tmp_path):
+    with (
+        InProcessCluster(tmp_path, config={"max.producers.per.partition": 100}) as cluster,
+        closing(WireClient(cluster)) as wire,
+    ):
+        topic = wire.create("t")
+        connection = wire.connect(topic)
+        send(connection, [batch_of(topic, [b"a"], producer=(number, 0, 0)) for number in range(101)])
+        assert [error_of(one) for one in receive_results(connection)] == [None] * 100 + [errors.NotEnoughReplicas]
+        assert produce(connection, batch_of(topic, [b"a"], producer=(0, 0, 0))).base_offset == 0
+        assert produce(connection, batch_of(topic, [b"a"])).base_offset == 100
 
 
 def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):

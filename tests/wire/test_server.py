@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import struct
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import wraps
 from typing import Any
 
@@ -21,6 +22,7 @@ from rayqueue import errors
 from rayqueue.net import admission, memory
 from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
+from rayqueue.net.scheduler import Share
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.protocol.api import HANDSHAKE, Api, Empty, Identity
 
@@ -262,6 +264,99 @@ async def test_client_that_stalls_in_a_large_request_loses_its_share_of_the_memo
         await stalled.wait_closed_by_server()
         monkeypatch.undo()
         assert len((await other.call(request))[2]) == 1 << 20
+
+
+async def wait_for(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+@on_both_loops
+async def test_declared_size_of_a_frame_takes_no_memory(run):
+    allocated = []
+    options = {"queued_max_bytes": 4 << 20, "allocate": lambda size: allocated.append(size) or bytearray(size)}
+    async with serving(**options) as server, AsyncExitStack() as stack:
+        for number in range(20):
+            idle = await stack.enter_async_context(raw_client(server))
+            idle.writer.write(struct.pack(">i", 100_000_000) + bytes(0 if number else 100_000))
+        await wait_for(lambda: server.memory.arriving_bytes == 100_000 + 20 * 4)
+        assert sum(allocated) <= server_module.FRAME_GROWTH_FACTOR * 100_000
+        async with raw_client(server) as other:
+            assert len((await other.call(frame(ECHO_BUFFERS.key, [], bytes(1 << 20))))[2]) == 1 << 20
+        assert not server.memory.evictions
+
+
+@pytest.mark.parametrize("uses_tls", [False, True])
+@on_both_loops
+async def test_requests_that_together_exceed_the_memory_all_complete_within_it(run, uses_tls):
+    size, count, peak = 3 << 20, 12, 0
+    server_tls, client_tls = tls_contexts() if uses_tls else (None, None)
+    payload = os.urandom(size)
+
+    async def send(server: Server) -> None:
+        async with raw_client(server, ssl=client_tls) as client:
+            assert (await client.call(frame(ECHO_BUFFERS.key, [], payload)))[2] == payload
+
+    async with serving(queued_max_bytes=2 << 20, tls=server_tls) as server:
+        sending = asyncio.gather(*(send(server) for _ in range(count)))
+        while not sending.done():
+            peak = max(peak, server.memory.arriving_bytes)
+            await asyncio.sleep(0)
+        await sending
+        account = server.memory
+        await wait_for(lambda: (account.arriving_bytes, account.held_bytes, account.response_bytes) == (0, 0, 0))
+    assert 1 << 20 <= peak < count * size / 3
+
+
+@on_both_loops
+async def test_response_is_charged_until_it_is_sent(run):
+    async with serving() as server, raw_client(server) as client:
+        client.writer.transport.pause_reading()
+        client.writer.write(frame(INFLATE.key, 30 << 20))
+        await wait_for(lambda: server.memory.response_bytes >= 30 << 20)
+        client.writer.transport.resume_reading()
+        await client.receive()
+        await wait_for(lambda: not server.memory.response_bytes)
+
+
+@on_both_loops
+async def test_client_that_does_not_read_is_disconnected_when_the_memory_is_used(run, monkeypatch):
+    monkeypatch.setattr(memory, "CHECK_INTERVAL_S", 0.01)
+    async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as idle, raw_client(server) as stalled:
+        stalled.writer.transport.pause_reading()
+        stalled.writer.write(frame(INFLATE.key, 30 << 20))
+        await wait_for(lambda: server.memory.evictions == 1 and not server.memory.response_bytes)
+        assert (await idle.call(frame(ECHO.key, b"x")))[0] == 0
+
+
+@on_both_loops
+async def test_member_is_served_while_clients_wait_for_their_turns(run):
+    async with (
+        serving() as server,
+        raw_client(server) as client,
+        raw_client(server, MEMBER_TOKEN) as member,
+    ):
+        steps = []
+        server.scheduler.remaining_s, server.scheduler.submit = 0.0, lambda _, step: steps.append(step)
+        client.writer.write(frame(INFLATE.key, 1))
+        member.writer.write(frame(INFLATE.key, 1))  # A member forwards this request for a client.
+        assert await member.call(frame(SECRET.key, [])) == (0, "secret", b"")
+        await wait_for(lambda: len(steps) == 2)
+        assert server.handled == 0
+        del server.scheduler.submit
+        for step in steps:
+            server.scheduler.submit(Share(), step)
+        assert [(await one.receive())[1] for one in (client, member)] == [bytes(1)] * 2
+
+
+@on_both_loops
+async def test_incomplete_tls_handshakes_count_as_unauthenticated_connections(run, monkeypatch):
+    monkeypatch.setattr(server_module, "MAX_UNAUTHENTICATED_WITH_TLS", 2)
+    server_tls, client_tls = tls_contexts()
+    async with serving(tls=server_tls) as server, raw_client(server, None) as oldest, raw_client(server, None):
+        async with raw_client(server, ssl=client_tls) as client:
+            assert (await client.call(frame(ECHO.key, b"x")))[0] == 0
+        await oldest.wait_closed_by_server()
 
 
 @on_both_loops

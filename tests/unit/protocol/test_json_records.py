@@ -297,6 +297,17 @@ def test_small_columns_cannot_become_huge_json():
         topic.consume(batch)
 
 
+def test_conversion_stops_before_a_row_with_too_many_values():
+    count = 100_000_000
+    flags = pa.Array.from_buffers(pa.bool_(), count, [None, pa.py_buffer(bytes(count // 8))])
+    topic = Topic({"x": pa.list_(pa.bool_())})
+    batch = topic.batch([pa.ListArray.from_arrays([0, 1, 50_001, count - 1, count], flags)])
+    assert [topic.codec.convertible_rows(batch.slice(start)) for start in range(4)] == [2, 1, 0, 1]
+    assert topic.consume(batch.slice(1, 1))[1] == [b'{"x":[%sfalse]}' % (b"false," * 49_999)]
+    with pytest.raises(RecordTooLarge):
+        topic.consume(batch.slice(2, 1))
+
+
 def test_keys_can_be_required():
     assert Topic(RIDES, "city").rejected([b'{"city":"a"}'] * 2, [b"a", None], require_keys=True).index == 1
 

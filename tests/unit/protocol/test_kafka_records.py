@@ -161,6 +161,12 @@ def test_invalid_batch_is_rejected(data, error):
         read(data)
 
 
+def test_endless_offset_delta_is_rejected_after_ten_bytes():
+    record = b"\0\0" + b"\x80" * 100 + b"\0" + b"\x01\x01\0"  # It is valid except for the length of the varint.
+    with pytest.raises(InvalidRecord):
+        read(replace_payload(build_batch([b""]), bytes([2 * len(record) & 0x7F | 0x80, 2 * len(record) >> 7]) + record))
+
+
 def mutate(original: bytes, rng: random.Random) -> bytes:
     """Changes a few bytes of a batch, and corrects its length and its CRC."""
     mutated = bytearray(original)

@@ -171,6 +171,27 @@ def test_size_limits_apply_to_records_and_to_decompressed_batches() -> None:
         validate(default_rows([bytes(1_000_000)] * 5), "zstd")
 
 
+@pytest.mark.parametrize(
+    ("kind", "small", "large"),
+    [
+        (pa.list_(pa.int8()), [], [0] * 700),
+        (pa.large_list(pa.bool_()), [True], [True] * 5600),
+        (pa.struct([("text", pa.string())]), {"text": ""}, {"text": "a" * 700}),
+        (pa.map_(pa.string(), pa.binary()), [], [("name", bytes(700))]),
+        (pa.list_(pa.list_(pa.string()), 2), [[], None], [["a" * 350], ["b" * 350]]),
+    ],
+    ids=["list", "booleans", "struct", "map", "nested"],
+)
+def test_one_large_nested_value_cannot_hide_among_small_ones(kind: pa.DataType, small: object, large: object) -> None:
+    schema = typed_log_schema(pa.schema([("column", kind)]))
+    values = [*[small] * 500, large, *[small] * 500]
+    data = serialize(pa.RecordBatch.from_pylist([{"column": one, "timestamp": NOW} for one in values], schema), "zstd")
+    validator, request = LogValidator(schema, "", BROKER_CONFIG), describe(data, len(values), "zstd")
+    validator.validate(request, data, TopicConfig.parse({"max.message.bytes": 800}), NOW)
+    with pytest.raises(RecordTooLarge):
+        validator.validate(request, data, TopicConfig.parse({"max.message.bytes": 700}), NOW)
+
+
 def test_column_of_countless_nulls_is_rejected() -> None:
     column = pa.ListArray.from_arrays([0, 1 << 30], pa.Array.from_buffers(pa.null(), 1 << 30, [None]))
     with pytest.raises(RecordTooLarge):

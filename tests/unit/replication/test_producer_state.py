@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, NotEnoughReplicas, OutOfOrderSequence, ProducerFenced
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
-from rayqueue.server.replication.producer_state import RETAINED_BATCHES, ProducerStateManager
+from rayqueue.server.replication.producer_state import MIN_IDLE_MS, RETAINED_BATCHES, ProducerStateManager
 
 PRODUCER = 7
 
@@ -81,3 +81,32 @@ def test_only_idle_producers_expire() -> None:
     states.append(header(4, -1, producer=NO_PRODUCER), 2000, 6)
     states.expire(2000, 100)
     assert list(states.entries) == [PRODUCER + 1]
+
+
+def with_producers(*producers: int) -> ProducerStateManager:
+    """Returns the state after one batch for each of the producer ids, which are a millisecond apart."""
+    states = ProducerStateManager()
+    for number, producer in enumerate(producers):
+        states.append(header(2 * number, states.position(producer)[0], producer=producer), number, 2 * number + 2)
+    return states
+
+
+def test_new_producer_replaces_only_the_longest_idle_one_that_has_stopped_retrying() -> None:
+    states = with_producers(1, 2, 3, 1)
+    with pytest.raises(NotEnoughReplicas):
+        states.make_room(3, MIN_IDLE_MS)
+    states.make_room(3, MIN_IDLE_MS + 1)
+    assert list(states.entries) == [3, 1]
+
+
+def test_expiration_limits_the_number_of_producers() -> None:
+    states = with_producers(1, 2, 3, 1)
+    states.expire(0, 2)
+    assert list(states.entries) == [3, 1]
+
+
+def test_repeated_truncation_finds_every_affected_producer() -> None:
+    states = with_producers(1, 2, 3, 1)
+    states.truncate(6)
+    states.truncate(4)
+    assert [states.position(producer) for producer in (1, 2, 3)] == [(2, 2), (2, 4), (0, 0)]
