@@ -10,8 +10,8 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.protocol.api import HANDSHAKE
 from rayqueue.net.server import MAX_UNAUTHENTICATED_REQUESTS
+from rayqueue.protocol.api import HANDSHAKE
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.testing import InProcessCluster

@@ -21,7 +21,6 @@ from rayqueue.net import framing
 from rayqueue.protocol import controller, groups
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.metrics import BUCKETS_S, METRICS
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
@@ -98,7 +97,7 @@ class World:
         partitions = [(one.leader, one.leader_epoch, one.incarnation) for one in metadata.topics[0].partitions]
         return partitions, metadata.coordinator_epoch, [server.process.is_running() for server in self.servers.values()]
 
-    def run(self, flood: Flood, until_closed: bool = False) -> None:
+    def run(self, flood: Flood) -> None:
         """Runs a flood until it has had responses, and checks that the cluster has not suffered from it."""
         peaks = dict.fromkeys(self.servers, 0)
 
@@ -113,27 +112,9 @@ class World:
                 measure()
         while any(self._is_busy()):
             measure()
-        print(
-            "DBG",
-            flood.open_connections,
-            flood.received_bytes,
-            {r: p >> 20 for r, p in peaks.items()},
-            round(time.monotonic() - end_s, 1),
-            self.dbg(),
-        )
         assert self.leaders() == before
         assert {role: size for role, size in peaks.items() if size > MAX_GROWTH_BYTES} == {}
         assert flood.received_bytes, "The servers answered no request."
-
-    def dbg(self):
-        out = {}
-        for role, s in self.servers.items():
-            if role != "console":
-                c = call(*s.address, METRICS, [], (self.dir / "member-token").read_text().strip()).loop_delay.counts
-                p = getattr(s, "p", [0] * len(c))
-                s.p = c
-                out[role] = max([[*BUCKETS_S, 99][i] for i in range(len(c)) if c[i] > p[i]], default=0)
-        return out
 
     def _is_busy(self) -> list[bool]:
         """Returns for each server whether it is still working off the requests of a flood."""
@@ -160,10 +141,9 @@ def own_ray() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def world(own_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     with (
-        rayqueue.start("overload", 2, (d := tmp_path_factory.mktemp("cluster")), CONFIG) as cluster,
+        rayqueue.start("overload", 2, tmp_path_factory.mktemp("cluster"), CONFIG) as cluster,
         rayqueue.AdminClient(cluster=cluster.name) as admin,
     ):
-        World.dir = d
         yield World(cluster, admin)
 
 
@@ -189,9 +169,8 @@ def test_kafka_api(world: World, connections: int, api: Any) -> None:
     flood, frames = Flood(), kafka_frames(api, world.target)
     flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, frames)
     flood.add_many(len(frames), world.servers["broker"].address, KAFKA_GREETING, frames)  # It has the same handlers.
-    flood.add(
-        world.servers["replica"].address, b"", KAFKA_GREETING, reads=True
-    ) if api is apis.SASL_AUTHENTICATE else None
+    if api is apis.SASL_AUTHENTICATE:  # The server closes these connections without a response.
+        flood.add(world.servers["replica"].address, b"", KAFKA_GREETING, reads=True)
     world.run(flood)
 
 
