@@ -10,17 +10,17 @@ import tempfile
 from pathlib import Path
 
 from tests.chaos.clients import ROLES
-from tests.chaos.interruption import STATUS, Interrupted, Interruption
+from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
 from tests.chaos.nemesis import FAULTS
-from tests.chaos.run import PLANTED, Settings, run
+from tests.chaos.run import PLANTED_BUGS, Settings, run
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Prints a progress message."""
     print(text, file=sys.stderr, flush=True)
 
 
-def arguments() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     add = parser.add_argument
     add("seed", type=int, help="Determines the order of the faults and their targets.")
@@ -38,52 +38,53 @@ def arguments() -> argparse.ArgumentParser:
     add("--direct", action="store_true", help="Connect the processes without a proxy. No links can then be cut.")
     add("--disk", type=int, default=0, metavar="MB", help="Give one node a small disk that fills up. Requires root.")
     add("--standbys", type=int, default=0, help="Number of standby replica actors of each broker. Default: 0.")
-    add("--planted", default="", choices=[*PLANTED], help="Plant a bug that the run must find.")
+    add("--planted", default="", choices=[*PLANTED_BUGS], help="Plant a bug that the run must find.")
     add("--out", type=Path, help="Keep report.json, the histories and the logs in this new directory.")
     return parser
 
 
-def possible(args: argparse.Namespace) -> tuple[str, ...]:
-    """The faults that can be injected in such a run."""
-    return tuple(
-        name
-        for name in FAULTS
-        if not (name.startswith("cut-") and args.direct) and not (name == "fill-disk" and not args.disk)
-    )
+def default_faults(args: argparse.Namespace) -> tuple[str, ...]:
+    """Returns all faults that a run with these options can inject."""
+    faults = list(FAULTS)
+    if args.direct:
+        faults = [name for name in faults if not name.startswith("cut-")]
+    if not args.disk:
+        faults.remove("fill-disk")
+    return tuple(faults)
 
 
 def main() -> int:
-    """Exit status."""
-    parser = arguments()
+    """Performs a run and prints its report. Returns the exit status."""
+    parser = build_parser()
     args = parser.parse_args()
-    faults = tuple(args.faults.split(",")) if args.faults else possible(args)
+    faults = tuple(args.faults.split(",")) if args.faults else default_faults(args)
     if unknown := set(faults) - set(FAULTS):
-        parser.error(f"no such fault: {', '.join(sorted(unknown))}")
+        parser.error(f"Unknown faults: {', '.join(sorted(unknown))}. Use --help to list the faults.")
     if args.out is not None and args.out.exists():
-        parser.error(f"{args.out} is there already")
+        parser.error(f"{args.out} already exists. Pass a new directory to --out.")
     settings = Settings(
-        args.seed,
-        args.seconds,
-        args.rounds,
-        args.partitions,
-        args.rate,
-        faults,
-        not args.direct,
-        args.disk << 20,
-        args.planted,
-        args.standbys,
-        args.clients,
+        seed=args.seed,
+        seconds=args.seconds,
+        rounds=args.rounds,
+        partitions=args.partitions,
+        rate=args.rate,
+        faults=faults,
+        use_proxy=not args.direct,
+        disk_bytes=args.disk << 20,
+        planted=args.planted,
+        standbys=args.standbys,
+        clients=args.clients,
     )
-    os.environ["RAYQUEUE_VALIDATE"] = "1"  # in all of Ray's processes, and in clients
+    os.environ["RAYQUEUE_VALIDATE"] = "1"  # Ray's processes and the clients inherit this variable.
     directory = args.out or Path(tempfile.mkdtemp(prefix="rayqueue-chaos-"))
     directory.mkdir(parents=True, exist_ok=True)
     try:
-        with Interruption(say) as interruption:
-            report = run(settings, directory.resolve(), say, interruption.arm)
-            interruption.check()
+        with Interruption(log) as interruption:
+            report = run(settings, directory.resolve(), log, interruption.install_handlers)
+            interruption.raise_if_interrupted()
     except Interrupted:
-        say("stopped; nothing was judged")
-        return STATUS
+        log("The run was interrupted, so the histories were not checked.")
+        return INTERRUPTED_STATUS
     finally:
         if args.out is None:
             shutil.rmtree(directory)
@@ -91,10 +92,12 @@ def main() -> int:
     if args.out is not None:
         report.write(args.out / "report.json")
     if settings.planted:
-        found = bool(report.anomalies)
-        say(f"the planted bug {settings.planted} was {'found, as it must be' if found else 'NOT found'}")
-        return 0 if found else 1
-    return 0 if report.good else 1
+        if report.anomalies:
+            log(f"The run found the planted bug {settings.planted}, as expected.")
+            return 0
+        log(f"The run did NOT find the planted bug {settings.planted}.")
+        return 1
+    return 0 if report.valid else 1
 
 
 if __name__ == "__main__":

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 
 from tests.chaos.group_checker import GROUP_KINDS, GroupChecker
-from tests.chaos.history import FINAL, Anomaly, Event
+from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, Position
 
 KINDS = {
     "lost-write": "An acknowledged value was never read, although a later offset was.",
@@ -21,148 +20,173 @@ KINDS = {
     "duplicate": "One value is at two offsets.",
     "aborted-read": "A consumer read a value whose send definitely failed.",
     "phantom": "A consumer read a value that was never sent.",
-    "nonmonotonic-poll": "A consumer went backwards.",
+    "non-monotonic-poll": "A consumer went backwards.",
     "poll-skip": "A consumer skipped offsets.",
-    "nonmonotonic-send": "A producer's acknowledged sends to a partition are out of order.",
+    "non-monotonic-send": "A producer's acknowledged sends to a partition are out of order.",
     "consumer-error": "A consumer raised an error, or did not catch up after the faults.",
     **GROUP_KINDS,
 }
 
-Place = tuple[int, int]  # partition, offset
-
-
-@dataclass
-class _Seen:
-    """The sends and reads of all histories."""
-
-    sent: set[str] = field(default_factory=set)
-    order: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    acked: dict[str, Place] = field(default_factory=dict)
-    failed: dict[str, str] = field(default_factory=dict)
-    read_at: dict[str, set[Place]] = field(default_factory=lambda: defaultdict(set))
-    values: dict[Place, set[str]] = field(default_factory=lambda: defaultdict(set))
-    final: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    highest: dict[int, int] = field(default_factory=dict)
-
 
 def check(events: Iterable[Event]) -> list[Anomaly]:
     """Returns all anomalies. The events of each process must be in order."""
-    seen = _Seen()
-    found: list[Anomaly] = []
-    polls = _Polls(found)
+    values = _ValueChecker()
+    polls = _PollChecker()
     groups: dict[str | None, GroupChecker] = defaultdict(GroupChecker)
     for event in events:
-        _collect(seen, event, found)
-        polls.take(event)
-        groups[event.group].take(event)
-    found += _writes(seen) + _reads(seen) + _sends(seen)
+        values.add(event)
+        polls.add(event)
+        groups[event.group].add(event)
+    anomalies = values.anomalies() + polls.anomalies()
     for name, group in groups.items():
-        found += [Anomaly(one.kind, f"group {name}: {one.text}") for one in group.anomalies(seen.acked)]
-    return found
+        for anomaly in group.anomalies(values.acked):
+            anomalies.append(Anomaly(anomaly.kind, f"group {name}: {anomaly.text}"))
+    return anomalies
 
 
-def _collect(seen: _Seen, event: Event, found: list[Anomaly]) -> None:
-    value = event.value
-    match event.event:
-        case "send":
-            assert value is not None
-            seen.sent.add(value)
-            seen.order[event.process].append(value)
-        case "ack":
-            assert value is not None and event.partition is not None and event.offset is not None
-            place = (event.partition, event.offset)
-            if seen.acked.setdefault(value, place) != place:
-                found.append(Anomaly("duplicate", f"{value} is acked at {seen.acked[value]} and at {place}"))
-            seen.values[place].add(value)
-        case "fail":
-            assert value is not None
-            seen.failed[value] = event.error or ""
-        case "read" | "handled":
-            for partition, offset, one in event.records or ():
-                seen.read_at[one].add((partition, offset))
-                seen.values[partition, offset].add(one)
-                seen.highest[partition] = max(offset, seen.highest.get(partition, -1))
-        case "error":
-            found.append(Anomaly("consumer-error", f"{event.process}: {event.error}"))
-    if event.process.startswith(FINAL):
-        seen.final[event.process].update(one for _, _, one in event.records or ())
+class _ValueChecker:
+    """Compares the values that the producers sent with those that the consumers read.
+
+    Attributes:
+        acked: The position of each acknowledged value.
+    """
+
+    def __init__(self) -> None:
+        self.acked: dict[str, Position] = {}
+        self._sent: set[str] = set()
+        self._sent_by_producer: dict[str, list[str]] = defaultdict(list)
+        self._failures: dict[str, str] = {}  # The error of each value whose send definitely failed.
+        self._read_positions: dict[str, set[Position]] = defaultdict(set)
+        self._values_at: dict[Position, set[str]] = defaultdict(set)  # From both acknowledgements and reads.
+        self._final_reads: dict[str, set[str]] = defaultdict(set)  # The values that each final reader received.
+        self._highest_read_offsets: dict[int, int] = {}
+        self._duplicate_acks: list[Anomaly] = []
+
+    def add(self, event: Event) -> None:
+        match event.event:
+            case "send":
+                assert event.value is not None
+                self._sent.add(event.value)
+                self._sent_by_producer[event.process].append(event.value)
+            case "ack":
+                assert event.value is not None and event.partition is not None and event.offset is not None
+                self._add_ack(event.value, Position(event.partition, event.offset))
+            case "fail":
+                assert event.value is not None
+                self._failures[event.value] = event.error or ""
+            case "read" | "processed":
+                for partition, offset, value in event.records or ():
+                    self._add_read(value, Position(partition, offset))
+        if event.process.startswith(FINAL_READER_PREFIX):
+            self._final_reads[event.process].update(value for _, _, value in event.records or ())
+
+    def anomalies(self) -> list[Anomaly]:
+        return [*self._duplicate_acks, *self._missing_values(), *self._invalid_reads(), *self._reordered_sends()]
+
+    def _add_ack(self, value: str, position: Position) -> None:
+        first = self.acked.setdefault(value, position)
+        if first != position:
+            self._duplicate_acks.append(Anomaly("duplicate", f"{value} was acknowledged at {first} and {position}"))
+        self._values_at[position].add(value)
+
+    def _add_read(self, value: str, position: Position) -> None:
+        self._read_positions[value].add(position)
+        self._values_at[position].add(value)
+        highest = self._highest_read_offsets.get(position.partition, -1)
+        self._highest_read_offsets[position.partition] = max(highest, position.offset)
+
+    def _missing_values(self) -> list[Anomaly]:
+        """Finds values that were acknowledged or read, and that a consumer should therefore have received."""
+        anomalies = []
+        # Without a final read, every acknowledged value is unseen.
+        final_reads = self._final_reads or {"the final read": set()}
+        for value, position in self.acked.items():
+            acknowledged = f"{value} was acknowledged at {position}"
+            highest_read = self._highest_read_offsets.get(position.partition, -1)
+            if value not in self._read_positions and position.offset <= highest_read:
+                anomalies.append(Anomaly("lost-write", f"{acknowledged}, but no consumer read it"))
+            for reader, values in final_reads.items():
+                if value not in values:
+                    anomalies.append(Anomaly("unseen", f"{acknowledged}, but is missing from {reader}"))
+        for value, positions in self._read_positions.items():
+            for reader, values in self._final_reads.items():
+                if value not in values and value not in self.acked:
+                    text = f"{value} was read at {_format_positions(positions)}, but is missing from {reader}"
+                    anomalies.append(Anomaly("vanished", text))
+        return anomalies
+
+    def _invalid_reads(self) -> list[Anomaly]:
+        """Finds reads that contradict another read, an acknowledgement, or the outcome of a send."""
+        anomalies = []
+        for position, values in self._values_at.items():
+            if len(values) > 1:
+                anomalies.append(Anomaly("inconsistent-offsets", f"{position} holds {' and '.join(sorted(values))}"))
+        for value, read_positions in self._read_positions.items():
+            positions = set(read_positions)
+            if value in self.acked:
+                positions.add(self.acked[value])
+            if len(positions) > 1:
+                anomalies.append(Anomaly("duplicate", f"{value} is at {_format_positions(positions)}"))
+            read = f"{value} was read at {_format_positions(read_positions)}"
+            if value in self._failures:
+                anomalies.append(Anomaly("aborted-read", f"{read}, but its send failed with {self._failures[value]}"))
+            if value not in self._sent:
+                anomalies.append(Anomaly("phantom", f"{read}, but was never sent"))
+        return anomalies
+
+    def _reordered_sends(self) -> list[Anomaly]:
+        """Finds acknowledged values that do not follow their producer's previous value in the same partition."""
+        anomalies = []
+        for producer, values in self._sent_by_producer.items():
+            previous_by_partition: dict[int, str] = {}
+            for value in values:
+                if value not in self.acked:
+                    continue
+                position = self.acked[value]
+                previous = previous_by_partition.get(position.partition)
+                if previous is not None and position.offset <= self.acked[previous].offset:
+                    text = f"{producer} sent {previous} ({self.acked[previous]}) before {value} ({position})"
+                    anomalies.append(Anomaly("non-monotonic-send", text))
+                previous_by_partition[position.partition] = value
+        return anomalies
 
 
-class _Polls:
-    """Checks that each consumer reads consecutive offsets, except after an `assign` or a rebalance of a partition."""
+class _PollChecker:
+    """Checks that each consumer reads consecutive offsets without errors.
 
-    def __init__(self, found: list[Anomaly]) -> None:
-        self._found = found
-        self._next: dict[str, dict[int, int]] = {}
+    A consumer may continue at another offset after an `assign`, and after a rebalance has assigned it the partition.
+    """
 
-    def take(self, event: Event) -> None:
-        if event.event == "assign":
-            self._next[event.process] = {int(p): offset for p, offset in (event.offsets or {}).items()}
-        elif event.event == "given":
-            for partition in event.offsets or ():
-                self._next.get(event.process, {}).pop(int(partition), None)
-        elif event.event in ("read", "handled"):
-            position = self._next.setdefault(event.process, {})
-            for partition, offset, value in event.records or ():
-                expected = position.get(partition, offset)
-                where = f"{event.process} at {partition}/{expected} is given {partition}/{offset} ({value})"
-                if offset < expected:
-                    self._found.append(Anomaly("nonmonotonic-poll", where))
-                elif offset > expected:
-                    self._found.append(Anomaly("poll-skip", where))
-                position[partition] = offset + 1
+    def __init__(self) -> None:
+        self._anomalies: list[Anomaly] = []
+        self._next_offsets: dict[str, dict[int, int]] = defaultdict(dict)  # By consumer and partition.
 
+    def add(self, event: Event) -> None:
+        match event.event:
+            case "assign":
+                offsets = event.offsets or {}
+                self._next_offsets[event.process] = {int(partition): offset for partition, offset in offsets.items()}
+            case "partitions-assigned":
+                for partition in event.partitions or ():
+                    self._next_offsets[event.process].pop(partition, None)
+            case "read" | "processed":
+                for partition, offset, value in event.records or ():
+                    self._add_read(event.process, value, Position(partition, offset))
+            case "error":
+                self._anomalies.append(Anomaly("consumer-error", f"{event.process}: {event.error}"))
 
-def _writes(seen: _Seen) -> list[Anomaly]:
-    found = []
-    for value, (partition, offset) in seen.acked.items():
-        if value not in seen.read_at and offset <= seen.highest.get(partition, -1):
-            found.append(Anomaly("lost-write", f"{value}, acked at {partition}/{offset}"))
-        found += [
-            Anomaly("unseen", f"{value}, acked at {partition}/{offset}, is not read by {process}")
-            for process, values in (seen.final or {"anybody": set()}).items()
-            if value not in values
-        ]
-    for value, places in seen.read_at.items():
-        found += [
-            Anomaly("vanished", f"{value}, read at {_places(places)}, is not read by {process}")
-            for process, values in seen.final.items()
-            if value not in values and value not in seen.acked
-        ]
-    return found
+    def anomalies(self) -> list[Anomaly]:
+        return self._anomalies
+
+    def _add_read(self, consumer: str, value: str, position: Position) -> None:
+        next_offsets = self._next_offsets[consumer]
+        expected = next_offsets.get(position.partition, position.offset)
+        if position.offset != expected:
+            kind = "non-monotonic-poll" if position.offset < expected else "poll-skip"
+            text = f"{consumer} expected offset {expected}, but received {value} at {position}"
+            self._anomalies.append(Anomaly(kind, text))
+        next_offsets[position.partition] = position.offset + 1
 
 
-def _reads(seen: _Seen) -> list[Anomaly]:
-    found = []
-    for place, values in seen.values.items():
-        if len(values) > 1:
-            found.append(Anomaly("inconsistent-offsets", f"{_places({place})} holds {' and '.join(sorted(values))}"))
-    for value, read in seen.read_at.items():
-        places = read | ({seen.acked[value]} if value in seen.acked else set())
-        if len(places) > 1:
-            found.append(Anomaly("duplicate", f"{value} stands at {_places(places)}"))
-        if value in seen.failed:
-            found.append(Anomaly("aborted-read", f"{value} failed ({seen.failed[value]}), read at {_places(read)}"))
-        if value not in seen.sent:
-            found.append(Anomaly("phantom", f"{value}, read at {_places(read)}"))
-    return found
-
-
-def _sends(seen: _Seen) -> list[Anomaly]:
-    found = []
-    for process, values in seen.order.items():
-        last: dict[int, tuple[int, str]] = {}
-        for value in values:
-            if value not in seen.acked:
-                continue
-            partition, offset = seen.acked[value]
-            before, other = last.get(partition, (-1, ""))
-            if offset <= before:
-                where = f"{other} at {partition}/{before}, then {value} at {partition}/{offset}"
-                found.append(Anomaly("nonmonotonic-send", f"{process} sent {where}"))
-            last[partition] = (offset, value)
-    return found
-
-
-def _places(places: Iterable[Place]) -> str:
-    return " and ".join(f"{partition}/{offset}" for partition, offset in sorted(places))
+def _format_positions(positions: Iterable[Position]) -> str:
+    return " and ".join(map(str, sorted(positions)))

@@ -7,12 +7,13 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.chaos.history import FINAL_READER_PREFIX
+
 ROOT = Path(__file__).parents[2]
-END_WAIT_S = 120.0
+EXIT_TIMEOUT_S = 120.0
 
 # The options of the producers and consumers for each value of `--clients`. A name starts with the kind of client.
 # The `final` consumers read the whole topic at the end. A Kafka run keeps some native clients, so that each kind of
@@ -50,7 +51,7 @@ class Client:
     def running(self) -> bool:
         return self.process.poll() is None
 
-    def tell_to_end(self) -> None:
+    def request_stop(self) -> None:
         """Asks the client to finish its work and exit. Does not wait."""
         assert self.process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # The client has already exited.
@@ -62,8 +63,8 @@ class Client:
             status = self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-            return f"{self.name} did not exit within {timeout_s:g} s"
-        return f"{self.name} exited with status {status}" if status else ""
+            return f"{self.name} did not exit within {timeout_s:g} s."
+        return f"{self.name} exited with status {status}." if status else ""
 
     def kill(self) -> None:
         """Sends SIGKILL and waits for the process to exit."""
@@ -82,7 +83,7 @@ class Workload:
     """
 
     directory: Path
-    servers: str
+    bootstrap_servers: str
     topic: str
     partitions: int
     seed: int
@@ -90,7 +91,7 @@ class Workload:
     acks: str = "all"
     client_library: str = "native"
     clients: dict[str, Client] = field(default_factory=dict)
-    _lives: dict[str, int] = field(default_factory=dict)
+    _start_counts: dict[str, int] = field(default_factory=dict)
 
     @property
     def groups(self) -> list[str]:
@@ -104,7 +105,8 @@ class Workload:
     @property
     def roles(self) -> list[str]:
         """The roles that run while faults are injected."""
-        return [*(role for role in ROLES[self.client_library] if not role.startswith("final")), *self.members]
+        roles = [role for role in ROLES[self.client_library] if not role.startswith(FINAL_READER_PREFIX)]
+        return [*roles, *self.members]
 
     def start(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -113,17 +115,27 @@ class Workload:
 
     def start_client(self, role: str, *options: str) -> Client:
         """Starts a process in a role, under a new name."""
-        life = self._lives[role] = self._lives.get(role, -1) + 1
-        name = f"{role}.{life}"
+        incarnation = self._start_counts.get(role, 0)
+        self._start_counts[role] = incarnation + 1
+        name = f"{role}.{incarnation}"
         if role in self.members:
-            program = ["tests.chaos.member", f"--group={self.members[role]}"]
+            program = ["tests.chaos.group_member", f"--group={self.members[role]}"]
         else:
             kind = "producer" if role.startswith("producer") else "consumer"
             program = ["tests.chaos.workload", kind, f"--rate={self.rate}", f"--acks={self.acks}"]
             program += ROLES[self.client_library][role]
-        command = [sys.executable, "-m", *program, f"--name={name}"]
-        command += [f"--history={self.directory / name}.jsonl", f"--servers={self.servers}", f"--topic={self.topic}"]
-        command += [f"--partitions={self.partitions}", f"--seed={self.seed}{life}", *options]
+        command = [
+            sys.executable,
+            "-m",
+            *program,
+            f"--name={name}",
+            f"--history={self.directory / name}.jsonl",
+            f"--servers={self.bootstrap_servers}",
+            f"--topic={self.topic}",
+            f"--partitions={self.partitions}",
+            f"--seed={self.seed}{incarnation}",
+            *options,
+        ]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
         with (self.directory / f"{name}.err").open("wb") as errors:
             # In its own session, the client does not receive Ctrl-C from the terminal. The run stops it instead.
@@ -135,22 +147,22 @@ class Workload:
 
     def restart(self, role: str) -> tuple[Client, Client]:
         """Kills a client and starts another one in its role. Returns the old and the new client."""
-        before = self.clients[role]
-        before.kill()
-        return before, self.start_client(role)
+        old = self.clients[role]
+        old.kill()
+        return old, self.start_client(role)
 
-    def end(self, kind: str) -> list[str]:
+    def stop_clients(self, kind: str) -> list[str]:
         """Stops all clients of one kind, and returns their problems."""
-        ending = [client for role, client in self.clients.items() if role.startswith(kind)]
-        for client in ending:
-            client.tell_to_end()
-        return [problem for client in ending if (problem := client.wait(END_WAIT_S))]
+        clients = [client for role, client in self.clients.items() if role.startswith(kind)]
+        for client in clients:
+            client.request_stop()
+        return [problem for client in clients if (problem := client.wait(EXIT_TIMEOUT_S))]
 
-    def catch_up(self, timeout_s: float) -> list[str]:
+    def final_read(self, timeout_s: float) -> list[str]:
         """Reads the whole topic with new consumers, and returns their problems."""
-        roles = [role for role in ROLES[self.client_library] if role.startswith("final")]
+        roles = [role for role in ROLES[self.client_library] if role.startswith(FINAL_READER_PREFIX)]
         clients = [self.start_client(role, "--final", f"--end-timeout={timeout_s}") for role in roles]
-        return [problem for client in clients if (problem := client.wait(timeout_s + END_WAIT_S))]
+        return [problem for client in clients if (problem := client.wait(timeout_s + EXIT_TIMEOUT_S))]
 
     def histories(self) -> list[Path]:
         """Returns the history files of all clients, including those that were killed."""
@@ -162,12 +174,3 @@ class Workload:
             if client.running:
                 os.kill(client.process.pid, signal.SIGCONT)  # A fault may have stopped it.
                 client.kill()
-
-
-@contextlib.contextmanager
-def closing(workload: Workload) -> Iterator[Workload]:
-    """Closes the workload at the end of the block."""
-    try:
-        yield workload
-    finally:
-        workload.close()

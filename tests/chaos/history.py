@@ -5,8 +5,8 @@ when the client is restarted) and `event`:
 
     send         value, partition   The value is about to be sent. Without a partition, the producer chooses one.
     ack          value, partition, offset
-    fail         value, error       The value was never sent to the cluster, so no consumer may read it.
-    unknown      value, error       The send failed, but the value may have been written.
+    fail         value, error       The send definitely failed, so no consumer may read the value.
+    unknown      value, error       The outcome of the send is unknown. The value may have been written.
     assign       offsets            The consumer continues from these offsets, which are keyed by partition.
     read         records            The consumer received these [partition, offset, value] triples, in this order.
     error        error              The consumer raised an error or did not reach the end of the topic.
@@ -14,11 +14,13 @@ when the client is restarted) and `event`:
 
 The events of a group member also have `group`:
 
-    given, revoked, lost  offsets   The member's assignment changed. The keys are the partitions.
-    handled      records            Like `read`. The group may deliver the records again after a rebalance.
-    commit       offsets            The member is about to commit.
-    committed    offsets            The preceding commit succeeded.
-    uncommitted  error              The preceding commit failed, but may have taken effect.
+    partitions-assigned  partitions   A rebalance assigned these partitions to the member.
+    partitions-revoked   partitions   The member gave up these partitions in a rebalance.
+    partitions-lost      partitions   The member lost these partitions without a chance to commit.
+    processed            records      Like `read`. The group may deliver the records again after a rebalance.
+    commit               offsets      The member is about to commit.
+    committed            offsets      The preceding commit succeeded.
+    commit-unknown       error        The preceding commit raised an error, but may have taken effect.
 
 A `send` without an outcome counts as unknown. The processes named `final...` read the whole topic at the end of a run.
 """
@@ -30,10 +32,21 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-FINAL = "final"
+FINAL_READER_PREFIX = "final"
+
+
+class Position(NamedTuple):
+    """The place of a record in the topic. Reports show it as `partition/offset`."""
+
+    partition: int
+    offset: int
+
+    def __str__(self) -> str:
+        return f"{self.partition}/{self.offset}"
 
 
 @dataclass(frozen=True)
@@ -52,6 +65,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     event: str
     value: str | None = None
     partition: int | None = None
+    partitions: list[int] | None = None
     offset: int | None = None
     error: str | None = None
     offsets: dict[str, int] | None = None
@@ -70,6 +84,7 @@ class Recorder:
         self._lock = threading.Lock()
 
     def add(self, event: str, **fields: object) -> None:
+        """Appends an event with the current time. Any thread may call this method."""
         with self._lock:
             line = Event(time.monotonic_ns(), self._process, event, group=self._group, **fields)  # type: ignore[arg-type]
             self._file.write(self._encoder.encode(line) + b"\n")

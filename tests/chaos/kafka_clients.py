@@ -70,7 +70,7 @@ def _from_kafka(partitions: list[confluent_kafka.TopicPartition]) -> list[TopicP
 
 
 class KafkaProducer:
-    """Delivery callbacks run only during `poll` and `flush`."""
+    """A confluent-kafka producer. Its delivery callbacks run only during `poll` and `flush`."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._producer = confluent_kafka.Producer(settings)
@@ -99,9 +99,11 @@ class KafkaProducer:
 
 
 class KafkaConsumer:
+    """A confluent-kafka consumer."""
+
     def __init__(self, settings: dict[str, Any]) -> None:
         self._consumer = confluent_kafka.Consumer(settings)
-        self._collected: list[Record] = []
+        self._buffered: list[Record] = []
         self._subscribe: Callable[[], None] = lambda: None
 
     def __enter__(self) -> KafkaConsumer:
@@ -111,7 +113,7 @@ class KafkaConsumer:
         self._consumer.close()
 
     def assign(self, partitions: list[TopicPartition]) -> None:
-        self._collected = []
+        self._buffered = []
         self._consumer.assign(_to_kafka(partitions))
 
     def subscribe(self, topics: list[str], on_assign: Listener, on_revoke: Listener, on_lost: Listener) -> None:
@@ -119,7 +121,7 @@ class KafkaConsumer:
             def callback(_: object, partitions: list[Any]) -> None:
                 # `consume` must not return records of a partition after the member has given it up.
                 changed = {tp.partition for tp in partitions}
-                self._collected = [record for record in self._collected if record.partition not in changed]
+                self._buffered = [record for record in self._buffered if record.partition not in changed]
                 listener(self, _from_kafka(partitions))
 
             return callback
@@ -130,16 +132,16 @@ class KafkaConsumer:
 
     def consume(self, count: int, timeout: float) -> list[Record]:
         """Polls one record at a time, because librdkafka's batch call can return records across a rebalance."""
-        while len(self._collected) < count:
+        while len(self._buffered) < count:
             with _translated_errors():
-                message = self._consumer.poll(0 if self._collected else timeout)
+                message = self._consumer.poll(0 if self._buffered else timeout)
             if message is None:
                 break
             if message.error():
                 self._handle_error(message.error())
                 break
-            self._collected.append(Record(message.partition(), message.offset(), message.value()))
-        records, self._collected = self._collected, []
+            self._buffered.append(Record(message.partition(), message.offset(), message.value()))
+        records, self._buffered = self._buffered, []
         return records
 
     def _handle_error(self, error: confluent_kafka.KafkaError) -> None:

@@ -1,28 +1,27 @@
-"""Draws faults, injects them, two at a time at most, and keeps the proof that each took effect. Seeded."""
+"""The nemesis chooses faults from a seeded schedule, injects them, and records the evidence of their effects.
+
+A run consists of rounds, and each round injects at most one fault. At most two faults are active at the same time.
+"""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from random import Random
-from typing import Any
 
-from tests.chaos import faults_files as files
-from tests.chaos import faults_links as links
-from tests.chaos import faults_nodes as nodes
-from tests.chaos import faults_processes as processes
-from tests.chaos.faults_processes import Outcome
+from tests.chaos.context import FaultContext
+from tests.chaos.faults import files, network, nodes, processes
+from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 from tests.chaos.waiting import pause
-from tests.chaos.world import NotPossible, TargetGone, World
 
-Fault = Callable[[World], Outcome]
+Fault = Callable[[FaultContext], Outcome]
 
-NO_FAULT = 0.25
-GAP_S = 3.0
-OVERLAPPING = 2
-CHOICES = 5  # of a target, where none before could be hit
+NO_FAULT_PROBABILITY = 0.25
+MAX_PAUSE_S = 3.0
+MAX_CONCURRENT_FAULTS = 2
+MAX_ATTEMPTS = 5  # The number of targets that a fault tries before it is skipped.
 
 FAULTS: dict[str, Fault] = {
     "kill-leader": processes.kill_leader,
@@ -30,12 +29,12 @@ FAULTS: dict[str, Fault] = {
     "kill-broker": processes.kill_broker,
     "kill-coordinator": processes.kill_coordinator,
     "kill-everything": processes.kill_everything,
-    "kill-leader-of-stopped": processes.kill_leader_of_stopped,
+    "kill-leader-of-stopped-followers": processes.kill_leader_of_stopped_followers,
     "kill-client": processes.kill_client,
     "kill-group-coordinator": processes.kill_group_coordinator,
     "stop-group-coordinator": processes.stop_group_coordinator,
     "stop-member": processes.stop_member,
-    "stop-leader-shortly": processes.stop_leader_shortly,
+    "stop-leader-briefly": processes.stop_leader_briefly,
     "stop-leader": processes.stop_leader,
     "stop-follower": processes.stop_follower,
     "stop-broker-and-replicas": processes.stop_broker_and_replicas,
@@ -48,119 +47,137 @@ FAULTS: dict[str, Fault] = {
     "lose-ray": nodes.lose_ray,
     "fill-disk": nodes.fill_disk,
     "flip-bits": files.flip_bits,
-    "cut-leader-from-followers": links.cut_leader_from_followers,
-    "cut-broker-from-coordinator": links.cut_broker_from_coordinator,
-    "cut-clients-from-leader": links.cut_clients_from_leader,
-    "cut-node-off": links.cut_node_off,
-    "cut-and-kill-leader": links.cut_and_kill_leader,
+    "cut-leader-from-followers": network.cut_leader_from_followers,
+    "cut-broker-from-coordinator": network.cut_broker_from_coordinator,
+    "cut-clients-from-leader": network.cut_clients_from_leader,
+    "cut-node-off": network.cut_node_off,
+    "cut-and-kill-leader": network.cut_and_kill_leader,
 }
 
-# Not beside another fault: they wait for the cluster to be well in between, or take all that others act on.
-ALONE = {"rolling-restart", "lose-node", "lose-node-and-disk", "lose-ray", "flip-bits"}
+# These faults never overlap with another one. They need a healthy cluster, or they remove the other fault's targets.
+EXCLUSIVE_FAULTS = {"rolling-restart", "lose-node", "lose-node-and-disk", "lose-ray", "flip-bits"}
 
 
 @dataclass
-class Injected:
-    """A draw. fault "": none was injected. began_s, ended_s: since the run's first draw. proof "": without effect.
+class Round:
+    """The record of one round.
 
-    skipped: why it was not possible. problem: what went wrong while it was injected or healed.
+    Attributes:
+        fault: A key of `FAULTS`, or "" for a round without a fault.
+        start_s: The start of the round, in seconds since the nemesis started. `end_s` is its end.
+        start_ns: The start of the round on the monotonic clock that the histories use. `end_ns` is its end.
+        target: See `Outcome`.
+        evidence: See `Outcome`.
+        skip_reason: The reason why the fault could not be injected, if it was skipped.
+        error: The exception that occurred while the fault was injected or healed, if any.
     """
 
     fault: str
-    began_s: float
-    began_ns: int
-    ended_s: float = 0.0
-    ended_ns: int = 0
+    start_s: float
+    start_ns: int
+    end_s: float = 0.0
+    end_ns: int = 0
     target: str = ""
-    proof: str = ""
-    skipped: str = ""
-    problem: str = ""
-
-    def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
-        return asdict(self)
+    evidence: str = ""
+    skip_reason: str = ""
+    error: str = ""
 
     def __str__(self) -> str:
-        what = self.skipped and f"not possible: {self.skipped}" or self.proof or "WITHOUT EFFECT"
-        problem = f"; PROBLEM: {self.problem}" if self.problem else ""
-        return f"{self.began_s:6.1f} s  {self.fault or 'no fault'}" + (
-            f": {self.target}: {what}{problem}" if self.fault else ""
-        )
+        start = f"{self.start_s:6.1f} s"
+        if not self.fault:
+            return f"{start}  no fault"
+        if self.skip_reason:
+            return f"{start}  {self.fault}: skipped: {self.skip_reason}"
+        line = f"{start}  {self.fault}: {self.target}: {self.evidence or 'NO EFFECT'}"
+        return f"{line}; ERROR: {self.error}" if self.error else line
 
 
-class Deck:
-    """Deals every fault once before it deals any again; one draw in four is none, and comes on top.
+class Schedule:
+    """Chooses every fault once, in random order, before it repeats any. It also inserts rounds without a fault.
 
-    What it deals depends on its random numbers alone, so it has some that nobody else takes from.
+    The schedule needs its own random generator, so that its order does not depend on the timing of a run.
     """
 
-    def __init__(self, random: Random, names: Sequence[str]) -> None:
-        self._random, self._names = random, list(names)
-        self._left: list[str] = []
+    def __init__(self, random: Random, faults: Sequence[str]) -> None:
+        self._random = random
+        self._faults = list(faults)
+        self._remaining: list[str] = []
 
-    def draw(self) -> str:
-        """The name of a fault, or "" for none."""
-        if self._random.random() < NO_FAULT:
+    def next_fault(self) -> str:
+        """Returns the name of the next fault, or "" for a round without a fault."""
+        if self._random.random() < NO_FAULT_PROBABILITY:
             return ""
-        if not self._left:
-            self._left = list(self._names)
-            self._random.shuffle(self._left)
-        return self._left.pop()
+        if not self._remaining:
+            self._remaining = list(self._faults)
+            self._random.shuffle(self._remaining)
+        return self._remaining.pop()
 
 
-def run(world: World, deck: Deck, seconds: float, rounds: int | None, say: Callable[[str], None]) -> list[Injected]:
-    """Injects faults for so many seconds, or as many draws as `rounds` says; everything is healed when it returns."""
+def run(
+    context: FaultContext, schedule: Schedule, seconds: float, round_count: int | None, log: Callable[[str], None]
+) -> list[Round]:
+    """Runs `round_count` rounds, or starts rounds for `seconds` if it is None. Returns after all faults have ended."""
     started = time.monotonic()
-    draws: list[Injected] = []
-    there: list[tuple[Injected, threading.Thread]] = []
+    rounds: list[Round] = []
+    active: list[tuple[Round, threading.Thread]] = []
 
-    def inject(draw: Injected) -> None:
-        if draw.fault:
-            _inject(world, draw)
-        draw.ended_s, draw.ended_ns = time.monotonic() - started, time.monotonic_ns()
-        say(str(draw))
+    def is_finished() -> bool:
+        if round_count is not None:
+            return len(rounds) >= round_count
+        return time.monotonic() - started >= seconds
 
-    while len(draws) < rounds if rounds is not None else time.monotonic() - started < seconds:
-        pause(world.random.uniform(0, GAP_S))
-        fault = deck.draw()
-        while there and not _may_overlap(fault, [one.fault for one, _ in there]):
-            there.pop(0)[1].join()
-        draw = Injected(fault, time.monotonic() - started, time.monotonic_ns())
-        draws.append(draw)
-        if fault in ALONE:
-            inject(draw)  # on the main thread: Ray starts nodes on no other
+    def run_round(current: Round) -> None:
+        if current.fault:
+            inject(context, current)
+        current.end_s = time.monotonic() - started
+        current.end_ns = time.monotonic_ns()
+        log(str(current))
+
+    while not is_finished():
+        pause(context.random.uniform(0, MAX_PAUSE_S))
+        fault = schedule.next_fault()
+        while active and not may_overlap(fault, [other.fault for other, _ in active]):
+            _, oldest = active.pop(0)
+            oldest.join()
+        current = Round(fault, time.monotonic() - started, time.monotonic_ns())
+        rounds.append(current)
+        if fault in EXCLUSIVE_FAULTS:
+            run_round(current)  # Ray can start a node only from the main thread.
             continue
-        # Daemons: a run that is interrupted ends the processes that they would wait for.
-        thread = threading.Thread(target=inject, args=(draw,), name=f"nemesis-{len(draws)}", daemon=True)
+        # The thread is a daemon, because an interrupted run kills the processes that the thread may be waiting for.
+        thread = threading.Thread(target=run_round, args=(current,), name=f"nemesis-{len(rounds)}", daemon=True)
         thread.start()
-        there = [*((one, other) for one, other in there if other.is_alive()), (draw, thread)]
-    for _, thread in there:
+        active = [(other, other_thread) for other, other_thread in active if other_thread.is_alive()]
+        active.append((current, thread))
+    for _, thread in active:
         thread.join()
-    return draws
+    return rounds
 
 
-def _may_overlap(fault: str, others: Sequence[str]) -> bool:
-    """Two faults at a time, but none beside one that is meant to be survived alone."""
-    if fault and "kill-everything" in others:
+def may_overlap(fault: str, active_faults: Sequence[str]) -> bool:
+    """Returns whether `fault` may start while `active_faults` are in progress. Empty names do not count."""
+    if fault and "kill-everything" in active_faults:
         return False  # The new fault would have no target. Killing everything during another fault is allowed.
-    faults = [one for one in (fault, *others) if one]
-    return len(faults) < 2 or (len(faults) <= OVERLAPPING and not ALONE & set(faults))
+    faults = [name for name in (fault, *active_faults) if name]
+    if len(faults) <= 1:
+        return True
+    return len(faults) <= MAX_CONCURRENT_FAULTS and EXCLUSIVE_FAULTS.isdisjoint(faults)
 
 
-def _hit(world: World, fault: str) -> Outcome:
-    """Injects a fault; where the target chosen cannot be hit, another one is chosen."""
-    for _ in range(CHOICES - 1):
-        try:
-            return FAULTS[fault](world)
-        except TargetGone:
-            pause(GAP_S)  # what replaces it, or connects to it, is on its way
-    return FAULTS[fault](world)
-
-
-def _inject(world: World, draw: Injected) -> None:
+def inject(context: FaultContext, current: Round) -> None:
+    """Injects the fault of a round, and records the result in the round."""
     try:
-        draw.target, draw.proof = _hit(world, draw.fault)
-    except NotPossible as error:
-        draw.skipped = str(error)
-    except Exception as error:  # of any kind: it belongs to the report, and the run goes on
-        draw.problem = f"{type(error).__name__}: {error}"
+        current.target, current.evidence = _inject_with_retries(context, FAULTS[current.fault])
+    except FaultSkipped as error:
+        current.skip_reason = str(error)
+    except Exception as error:  # The report lists the error and fails the run, but the other rounds continue.
+        current.error = f"{type(error).__name__}: {error}"
+
+
+def _inject_with_retries(context: FaultContext, fault: Fault) -> Outcome:
+    for _ in range(MAX_ATTEMPTS - 1):
+        try:
+            return fault(context)
+        except TargetUnavailable:
+            pause(MAX_PAUSE_S)  # The target needs time to restart, or its peers need time to connect.
+    return fault(context)

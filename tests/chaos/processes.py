@@ -9,6 +9,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 PROC = Path("/proc")
+# Process states from proc(5).
+STOPPED = "T"
+ZOMBIE = "Z"
+DEAD = "X"
 
 
 def all_pids() -> list[int]:
@@ -23,10 +27,15 @@ def _stat(pid: int) -> list[str]:
         return []
 
 
-def running(pid: int) -> bool:
-    """Returns whether the process exists and is not a zombie."""
+def process_state(pid: int) -> str | None:
+    """Returns the process's current state from /proc, or None if the process is gone."""
     fields = _stat(pid)
-    return bool(fields) and fields[0] not in "ZX"
+    return fields[0] if fields else None
+
+
+def is_running(pid: int) -> bool:
+    """Returns whether the process exists and is not a zombie. A stopped process counts as running."""
+    return process_state(pid) not in (None, ZOMBIE, DEAD)
 
 
 def descendants(root: int) -> list[int]:
@@ -41,7 +50,7 @@ def descendants(root: int) -> list[int]:
     return found
 
 
-def send(pids: Iterable[int], number: signal.Signals) -> None:
+def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
     """Sends a signal to those of the processes that still exist."""
     for pid in pids:
         try:

@@ -1,6 +1,7 @@
-"""A Ray cluster of some nodes on this machine, each with a data directory of its own, and rayqueue on it.
+"""Runs rayqueue on a Ray cluster whose nodes are all on this machine.
 
-The nodes have different HOMEs and the data directory begins with `~`, so that a node can be lost with its disk.
+Each node has its own home directory, and rayqueue's data directory is below `~`. Each node therefore has its own disk,
+which a fault can delete.
 """
 
 from __future__ import annotations
@@ -22,27 +23,36 @@ from ray.cluster_utils import Cluster as RayCluster
 import rayqueue
 from rayqueue.errors import RayQueueError
 from rayqueue.health.status import ClusterStatus, ProcessStatus
-from tests.chaos.processes import descendants, running, send
-from tests.chaos.waiting import until
+from tests.chaos.processes import descendants, is_running, send_signal
+from tests.chaos.waiting import wait_for
 
-NAME = "chaos"
-DATA = "~/data"
-STORE_BYTES = 80 << 20
-GONE_WAIT_S = 30.0
-COMMAND_WAIT_S = 20.0
-# A follower that stands still leaves the ISR within a fault's length.
-# No process stands by, unless a run asks for it: a fault lasts until Ray has started what it hit.
-CONFIG = {
+logger = logging.getLogger(__name__)
+
+CLUSTER_NAME = "chaos"
+DATA_DIR = "~/data"
+OBJECT_STORE_BYTES = 80 << 20
+EXIT_TIMEOUT_S = 30.0
+MOUNT_TIMEOUT_S = 20.0
+DEFAULT_CONFIG = {
     "console.enable": False,
     "num.replica.actors": 1,
+    # Without a standby, a killed replica actor stays down until Ray has restarted it.
     "num.standby.replica.actors": 0,
+    # A stopped follower leaves the ISR before the fault ends.
     "replica.lag.time.max.ms": 3000,
 }
 
 
 @dataclass
 class Node:
-    """A Ray node. home: the directory that its processes take for HOME. ray_node: Ray's handle; None: it is gone."""
+    """One Ray node.
+
+    Attributes:
+        number: The index in `ChaosCluster.nodes`. Node 0 is the head.
+        home: The home directory of the node's processes.
+        ray_node: Ray's handle for the node, or None while the node is down.
+        node_id: Ray's id for the node, which changes at each restart.
+    """
 
     number: int
     home: Path
@@ -50,147 +60,144 @@ class Node:
     node_id: str = ""
 
     @property
-    def data(self) -> Path:
-        """Where rayqueue keeps its data on this node."""
-        return self.home / DATA.removeprefix("~/")
+    def data_dir(self) -> Path:
+        """The data directory of rayqueue on this node."""
+        return self.home / DATA_DIR.removeprefix("~/")
 
-    def compactions(self) -> int:
-        """Returns the number of compactions in the log files of this node."""
-        return sum(log.read_text().count("Compacted the log in") for log in (self.data / "logs").glob("*.log"))
-
-    def broken_invariants(self) -> list[str]:
-        """Assertions that failed here, as its processes say: each ended one, and the next may have hidden it."""
-        lines = (line for log in (self.data / "logs").glob("*.log") for line in log.read_text().splitlines())
-        return [line for line in lines if line.startswith("AssertionError")]
-
-    def processes(self) -> list[int]:
-        """Process ids of the raylet and of all that it started; workers are its children."""
-        raylets = [one.process.pid for one in self.ray_node.all_processes.get("raylet", [])]
+    def pids(self) -> list[int]:
+        """Returns the pids of the raylet and its descendants, which include the workers."""
+        raylets = [info.process.pid for info in self.ray_node.all_processes.get("raylet", [])]
         return [pid for raylet in raylets for pid in descendants(raylet)]
+
+    def count_in_logs(self, text: str) -> int:
+        """Returns how often `text` occurs in the log files of the node's servers."""
+        return sum(line.count(text) for line in self._log_lines())
+
+    def failed_assertions(self) -> list[str]:
+        """Returns the log lines of failed assertions.
+
+        A failed assertion ends its process, but the restart can hide that from the clients.
+        """
+        return [line for line in self._log_lines() if line.startswith("AssertionError")]
+
+    def _log_lines(self) -> Iterator[str]:
+        for path in (self.data_dir / "logs").glob("*.log"):
+            yield from path.read_text().splitlines()
 
 
 @dataclass
 class ChaosCluster:
-    """Ray and rayqueue; the first node is Ray's head, and this process is connected to it.
+    """A Ray cluster with rayqueue on it. This process connects to Ray as a driver.
 
     Attributes:
-        started: called after every start of a node of Ray, which takes signals for itself.
-        disk_bytes: the last node has a file system of this size of its own (needs root); 0: none has.
+        directory: The directory that holds the home directories of the nodes.
+        config: The settings of rayqueue.
+        disk_bytes: The size of a separate file system for the last node, or 0 for none. Mounting it requires root.
+        on_ray_start: Called after `ray.init` and after each start of a node, because Ray replaces signal handlers.
     """
 
     directory: Path
-    size: int = 3
-    config: dict[str, Any] = field(default_factory=lambda: dict(CONFIG))
+    node_count: int = 3
+    config: dict[str, Any] = field(default_factory=lambda: dict(DEFAULT_CONFIG))
     nodes: list[Node] = field(default_factory=list)
-    servers: str = ""
+    bootstrap_servers: str = ""
     disk_bytes: int = 0
-    started: Callable[[], None] = lambda: None
+    on_ray_start: Callable[[], None] = lambda: None
     _ray: RayCluster | None = None
 
     def start(self) -> None:
-        """Ray's head, its other nodes, and rayqueue on all of them; on the directories that are there, if any."""
+        """Starts all Ray nodes and rayqueue. A later call reuses the directories of the first one."""
         if not self.nodes:
-            self.nodes = [Node(i, self.directory / f"node-{i}") for i in range(self.size)]
+            self.nodes = [Node(number, self.directory / f"node-{number}") for number in range(self.node_count)]
             for node in self.nodes:
                 node.home.mkdir(parents=True)
             if self.disk_bytes:
-                _mount(self.nodes[-1].home, self.disk_bytes)
+                _mount_tmpfs(self.nodes[-1].home, self.disk_bytes)
         self._ray = RayCluster()
         for node in self.nodes:
             self.start_node(node)
         ray.init(address=self._ray.address, log_to_driver=False, logging_level=logging.ERROR)
-        self.started()
-        self.servers = rayqueue.start(NAME, data_dir=DATA, config=self.config).bootstrap_servers
+        self.on_ray_start()
+        self.bootstrap_servers = rayqueue.start(CLUSTER_NAME, data_dir=DATA_DIR, config=self.config).bootstrap_servers
 
     def start_node(self, node: Node) -> None:
         """Starts a Ray node. If its disk has a broker's directory, that broker starts again."""
         assert self._ray is not None
-        head = {} if self._ray.head_node else {"include_dashboard": False}
+        head_options = {} if self._ray.head_node else {"include_dashboard": False}
         node.ray_node = self._ray.add_node(
-            num_cpus=1, object_store_memory=STORE_BYTES, env_vars=at_home(node.home), **head
+            num_cpus=1, object_store_memory=OBJECT_STORE_BYTES, env_vars=_node_environment(node.home), **head_options
         )
         node.node_id = node.ray_node.node_id
-        self.started()
+        self.on_ray_start()
 
-    def lose_node(self, node: Node, with_disk: bool) -> list[int]:
-        """kill -9 of all processes of a node at once, and its directory is deleted. Gives the process ids."""
+    def kill_node(self, node: Node, delete_disk: bool) -> list[int]:
+        """Kills all processes of a node at the same time, and optionally deletes its files. Returns the pids."""
         assert self._ray is not None
-        pids = node.processes()
-        send(pids, signal.SIGKILL)
-        until(lambda: not any(map(running, pids)), GONE_WAIT_S, f"the end of the processes of node {node.number}")
-        if with_disk:
-            for entry in node.home.iterdir():  # not the directory itself: a file system may be mounted there
-                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        pids = node.pids()
+        send_signal(pids, signal.SIGKILL)
+        wait_for(lambda: not any(map(is_running, pids)), EXIT_TIMEOUT_S, f"the processes of node {node.number} to exit")
+        if delete_disk:
+            for entry in node.home.iterdir():  # The home directory itself stays, because it may be a mount point.
+                if entry.is_dir():
+                    shutil.rmtree(entry)
+                else:
+                    entry.unlink()
         self._ray.remove_node(node.ray_node, allow_graceful=False)
         node.ray_node = None
         return pids
 
-    def lose_ray(self) -> list[int]:
-        """kill -9 of the head with the GCS, and of all other nodes, as Ray ends them without it. Gives process ids."""
-        pids = [pid for node in self.nodes for pid in node.processes()]
-        ray.shutdown()  # this process is none of theirs, and must not end with them
-        send(pids, signal.SIGKILL)
-        self._end_ray()
-        until(lambda: not any(map(running, pids)), GONE_WAIT_S, "the end of Ray")
+    def kill_ray(self) -> list[int]:
+        """Kills all nodes and ends the GCS. Returns the pids of the nodes' processes.
+
+        This imitates the loss of the head, after which Ray ends the other nodes too.
+        """
+        pids = [pid for node in self.nodes for pid in node.pids()]
+        ray.shutdown()  # Disconnect first, because a driver exits when it loses its Ray cluster.
+        send_signal(pids, signal.SIGKILL)
+        self._shut_down_ray()
+        wait_for(lambda: not any(map(is_running, pids)), EXIT_TIMEOUT_S, "Ray's processes to exit")
         return pids
 
-    def _end_ray(self) -> None:
+    def stop(self) -> None:
+        """Shuts down rayqueue and Ray. The directories of the nodes remain."""
+        try:
+            if ray.is_initialized():
+                send_signal([process.pid for process in self.processes()], signal.SIGCONT)
+                rayqueue.shutdown(CLUSTER_NAME)
+        except RayQueueError as error:
+            logger.warning("rayqueue did not shut down cleanly, so its processes end together with Ray: %s", error)
+        finally:
+            self._shut_down_ray()
+            if self.disk_bytes and os.path.ismount(self.nodes[-1].home):
+                subprocess.run(["umount", "--lazy", self.nodes[-1].home], check=True, timeout=MOUNT_TIMEOUT_S)
+
+    def status(self) -> ClusterStatus:
+        """Returns the result of `rayqueue.status`."""
+        return rayqueue.status(CLUSTER_NAME)
+
+    def processes(self, role: str = "") -> list[ProcessStatus]:
+        """Returns the processes that respond, optionally only those of one role."""
+        return [process for process in self.status().processes if process.pid and role in ("", process.role)]
+
+    def _shut_down_ray(self) -> None:
         ray.shutdown()
         if self._ray is not None:
             self._ray.shutdown()
             self._ray = None
 
-    def stop(self) -> None:
-        """Ends all of it; the directories stay."""
-        try:
-            if ray.is_initialized():
-                for process in self.status().processes:
-                    if process.pid:
-                        send([process.pid], signal.SIGCONT)
-                rayqueue.shutdown(NAME)
-        except RayQueueError as error:
-            logging.getLogger(__name__).warning("the cluster is ended with its processes: %s", error)
-        finally:
-            self._end_ray()
-            if self.disk_bytes and os.path.ismount(self.nodes[-1].home):
-                subprocess.run(["umount", "--lazy", self.nodes[-1].home], check=True, timeout=COMMAND_WAIT_S)
-
-    # --- what is there -----------------------------------------------------------------------------------------------
-
-    def status(self) -> ClusterStatus:
-        """See `rayqueue.status`."""
-        return rayqueue.status(NAME)
-
-    def processes(self, role: str = "") -> list[ProcessStatus]:
-        """The processes that answer, of one role or all."""
-        return [one for one in self.status().processes if one.pid and role in ("", one.role)]
-
-    def node_of(self, process: ProcessStatus) -> Node:
-        """The node on which a process runs."""
-        return next(node for node in self.nodes if node.node_id == process.node_id)
-
-
-def _mount(directory: Path, size: int) -> None:
-    """
-    Raises:
-        OSError: this may only be done as root.
-    """
-    command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "rayqueue-chaos", str(directory)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_WAIT_S, check=False)
-    if done.returncode:
-        raise OSError(f"cannot mount a file system on {directory}: {done.stderr.strip()}")
-
 
 @contextlib.contextmanager
 def running_cluster(
-    directory: Path, config: dict[str, Any], disk_bytes: int, started: Callable[[], None]
+    directory: Path, config: dict[str, Any], disk_bytes: int, on_ray_start: Callable[[], None]
 ) -> Iterator[ChaosCluster]:
-    """A cluster for the length of the block; nothing of it is left behind but its directories.
+    """Runs a cluster for the duration of the block. `config` overrides `DEFAULT_CONFIG`.
 
-    RAY_ADDRESS names it meanwhile: whatever looks for a Ray finds this one.
+    RAY_ADDRESS is unset during the block, so that the run cannot connect to another Ray cluster.
     """
-    cluster = ChaosCluster(directory, config={**CONFIG, **config}, disk_bytes=disk_bytes, started=started)
-    before = os.environ.pop("RAY_ADDRESS", None)
+    cluster = ChaosCluster(
+        directory, config={**DEFAULT_CONFIG, **config}, disk_bytes=disk_bytes, on_ray_start=on_ray_start
+    )
+    ray_address = os.environ.pop("RAY_ADDRESS", None)
     try:
         cluster.start()
         yield cluster
@@ -198,11 +205,23 @@ def running_cluster(
         try:
             cluster.stop()
         finally:
-            if before is not None:
-                os.environ["RAY_ADDRESS"] = before
+            if ray_address is not None:
+                os.environ["RAY_ADDRESS"] = ray_address
 
 
-def at_home(home: Path) -> dict[str, str]:
+def _mount_tmpfs(directory: Path, size_bytes: int) -> None:
+    """Mounts an in-memory file system of a fixed size.
+
+    Raises:
+        OSError: The mount failed, for example because the user is not root.
+    """
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "rayqueue-chaos", str(directory)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=MOUNT_TIMEOUT_S, check=False)
+    if result.returncode:
+        raise OSError(f"Cannot mount a file system on {directory}: {result.stderr.strip()}")
+
+
+def _node_environment(home: Path) -> dict[str, str]:
     """Returns the environment of a node with its own home directory. Ray's token stays in the real home directory."""
     token = os.environ.get("RAY_AUTH_TOKEN_PATH", str(Path.home() / ".ray" / "auth_token"))
     return {"HOME": str(home), "RAY_AUTH_TOKEN_PATH": token}

@@ -1,144 +1,188 @@
-"""What a run reports: JSON for programs, a table for people."""
+"""The report of a run, as text and as JSON."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from tests.chaos.checker import KINDS, Anomaly
-from tests.chaos.history import Event
-from tests.chaos.nemesis import Injected
+from tests.chaos.checker import KINDS
+from tests.chaos.history import Anomaly, Event
+from tests.chaos.nemesis import Round
 
-EXAMPLES_MAX = 5
-NS = 1e9
-JUST_BEFORE_NS = 300_000_000
+MAX_EXAMPLES = 5
+NS_PER_S = 1e9
+# A gap that a fault causes starts with the last acknowledgement before the fault. That can be this much earlier.
+GAP_MARGIN_NS = 300_000_000
+
+
+class AckGap(NamedTuple):
+    """The interval between two consecutive acknowledgements in one partition."""
+
+    start_ns: int
+    end_ns: int
+
+    @property
+    def duration_s(self) -> float:
+        return (self.end_ns - self.start_ns) / NS_PER_S
 
 
 @dataclass
 class Report:
-    """One run.
+    """The results of one run.
 
     Attributes:
-        problems: what kept the run from being judged, or from converging; "" for none.
-        longest_gap_s, gaps_s: the longest time in which a partition acked nothing: of all, and from each draw on.
-        compactions: of the log of groups, while all this went on.
-        converged_s: from the last fault's end until every replica was in sync and every process ran; None: it did not.
+        operations: The number of events of each type in the histories, and the number of records read.
+        errors: The number of errors in the histories, by the type of the event and the type of the error.
+        problems: The failures that are not anomalies, such as a cluster that did not recover or a client that crashed.
+        compactions: The number of compactions of the groups topic.
+        recovery_s: The time from the end of the last fault until all processes were running and all replicas were in
+            the ISR. It is None if the cluster did not recover.
+        duration_s: The duration of the whole run.
+        final_status: The output of `rayqueue status` at the end of the run.
     """
 
     seed: int
     commit: str
     settings: dict[str, Any]
-    draws: list[Injected] = field(default_factory=list)
+    rounds: list[Round] = field(default_factory=list)
     operations: dict[str, int] = field(default_factory=dict)
     errors: dict[str, int] = field(default_factory=dict)
-    longest_gap_s: float = 0.0
-    gaps_s: list[float] = field(default_factory=list)
+    ack_gaps: list[AckGap] = field(default_factory=list)
     anomalies: list[Anomaly] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     compactions: int = 0
-    converged_s: float | None = None
-    seconds: float = 0.0
-    status: str = ""
+    recovery_s: float | None = None
+    duration_s: float = 0.0
+    final_status: str = ""
 
     @property
-    def injected(self) -> list[Injected]:
-        """Draws that were faults and were possible."""
-        return [draw for draw in self.draws if draw.fault and not draw.skipped]
+    def injected(self) -> list[Round]:
+        """The rounds that had a fault and did not skip it."""
+        return [entry for entry in self.rounds if entry.fault and not entry.skip_reason]
 
     @property
-    def without_effect(self) -> list[Injected]:
-        """Faults of which no effect was seen."""
-        return [draw for draw in self.injected if not draw.proof]
+    def without_effect(self) -> list[Round]:
+        """The rounds whose fault had no observable effect."""
+        return [entry for entry in self.injected if not entry.evidence]
 
     @property
-    def good(self) -> bool:
-        """No anomaly, no problem, and every fault took effect."""
+    def rounds_without_fault(self) -> int:
+        return sum(not entry.fault for entry in self.rounds)
+
+    @property
+    def longest_ack_gap_s(self) -> float:
+        """The longest time for which a partition acknowledged no record."""
+        return max((gap.duration_s for gap in self.ack_gaps), default=0.0)
+
+    @property
+    def valid(self) -> bool:
+        """Whether the run had no anomalies and no problems, and every injected fault took effect."""
         return not (self.anomalies or self.problems or self.without_effect)
 
-    def judge(self, events: Sequence[Event], anomalies: list[Anomaly]) -> None:
-        """Takes in the histories and what the checker says of them."""
+    def add_histories(self, events: Sequence[Event], anomalies: list[Anomaly]) -> None:
+        """Records the statistics of the histories and the anomalies that the checker found in them."""
         self.anomalies = anomalies
         self.operations = dict(sorted(Counter(event.event for event in events).items()))
         self.operations["records read"] = sum(len(event.records or ()) for event in events)
-        errors = Counter(f"{e.event}: {(e.error or '').partition(':')[0]}" for e in events if e.error is not None)
+        errors: Counter[str] = Counter()
+        for event in events:
+            if event.error is not None:
+                error_type = event.error.partition(":")[0]
+                errors[f"{event.event}: {error_type}"] += 1
         self.errors = dict(errors.most_common())
-        gaps = _gaps(events)
-        self.longest_gap_s = max((b - a for a, b in gaps), default=0) / NS
-        self.gaps_s = [_longest(gaps, draw.began_ns, draw.ended_ns) for draw in self.draws]
+        self.ack_gaps = _find_ack_gaps(events)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns the report as values that JSON can encode."""
         counts = Counter(anomaly.kind for anomaly in self.anomalies)
         return {
             "seed": self.seed,
             "commit": self.commit,
-            "good": self.good,
+            "valid": self.valid,
             "settings": self.settings,
-            "seconds": round(self.seconds, 1),
-            "draws": len(self.draws),
-            "draws_without_fault": sum(not draw.fault for draw in self.draws),
+            "duration_s": round(self.duration_s, 1),
+            "rounds": len(self.rounds),
+            "rounds_without_fault": self.rounds_without_fault,
             "faults": [
-                {**draw.to_dict(), "longest_without_ack_s": round(gap, 3)}
-                for draw, gap in zip(self.draws, self.gaps_s or [0.0] * len(self.draws), strict=True)
-                if draw.fault
+                {**asdict(entry), "longest_ack_gap_s": round(self._longest_ack_gap_during(entry), 3)}
+                for entry in self.rounds
+                if entry.fault
             ],
             "operations": self.operations,
             "errors": self.errors,
-            "longest_without_ack_s": round(self.longest_gap_s, 3),
+            "longest_ack_gap_s": round(self.longest_ack_gap_s, 3),
             "compactions": self.compactions,
-            "converged_s": self.converged_s,
+            "recovery_s": self.recovery_s,
             "anomalies": {kind: counts[kind] for kind in KINDS},
-            "examples": {kind: [a.text for a in self.anomalies if a.kind == kind][:EXAMPLES_MAX] for kind in counts},
+            "examples": {kind: self._examples(kind) for kind in counts},
             "problems": self.problems,
-            "status_at_the_end": self.status,
+            "final_status": self.final_status,
         }
 
     def write(self, path: Path) -> None:
-        """As JSON."""
+        """Writes the report to a JSON file."""
         path.write_text(json.dumps(self.to_dict(), indent=2) + "\n")
 
     def __str__(self) -> str:
-        converged = "NOT in its time" if self.converged_s is None else f"{self.converged_s:.1f} s after the last fault"
-        operations = ", ".join(f"{count} {name}" for name, count in self.operations.items())
-        lines = [f"chaos: seed {self.seed}, commit {self.commit}, {self.seconds:.0f} s", "", "faults"]
-        lines += [
-            f"  {draw}" + (f"  [{gap:.2f} s without an ack]" if draw.fault else "")
-            for draw, gap in zip(self.draws, self.gaps_s or [0.0] * len(self.draws), strict=True)
+        sections = [
+            [f"Chaos run with seed {self.seed} at commit {self.commit}, {self.duration_s:.0f} s"],
+            self._fault_lines(),
+            self._statistics_lines(),
+            self._anomaly_lines(),
+            [*(f"PROBLEM  {problem}" for problem in self.problems), "PASSED" if self.valid else "FAILED"],
         ]
-        lines += [
-            f"  {len(self.injected)} injected, {len(self.without_effect)} without effect, "
-            f"{sum(not draw.fault for draw in self.draws)} of {len(self.draws)} draws were no fault",
-            "",
-            f"operations   {operations}",
-            f"errors       {', '.join(f'{count} {name}' for name, count in self.errors.items()) or 'none'}",
-            f"no ack for   {self.longest_gap_s:.2f} s at the longest, in a partition",
-            f"compacted    the log of groups, {self.compactions} times",
-            f"converged    {converged}",
-            "",
-            "anomalies",
+        return "\n\n".join("\n".join(lines) for lines in sections)
+
+    def _fault_lines(self) -> list[str]:
+        lines = ["Faults"]
+        for entry in self.rounds:
+            gap = f"  [{self._longest_ack_gap_during(entry):.2f} s without an ack]" if entry.fault else ""
+            lines.append(f"  {entry}{gap}")
+        lines.append(
+            f"  {len(self.rounds)} rounds, {self.rounds_without_fault} without a fault; "
+            f"{len(self.injected)} faults injected, {len(self.without_effect)} without an effect"
+        )
+        return lines
+
+    def _statistics_lines(self) -> list[str]:
+        recovery = "TIMED OUT" if self.recovery_s is None else f"{self.recovery_s:.1f} s after the last fault"
+        return [
+            f"Operations       {_format_counts(self.operations)}",
+            f"Errors           {_format_counts(self.errors)}",
+            f"Longest ack gap  {self.longest_ack_gap_s:.2f} s in one partition",
+            f"Compactions      {self.compactions} of the groups topic",
+            f"Recovery         {recovery}",
         ]
+
+    def _anomaly_lines(self) -> list[str]:
         counts = Counter(anomaly.kind for anomaly in self.anomalies)
+        lines = ["Anomalies"]
         for kind, meaning in KINDS.items():
             lines.append(f"  {kind:22} {counts[kind] or 'none':>6}   {meaning}")
-            lines += [f"      {one.text}" for one in self.anomalies if one.kind == kind][:EXAMPLES_MAX]
-        lines += ["", *(f"PROBLEM  {problem}" for problem in self.problems)]
-        lines.append("GOOD" if self.good else "FAILED")
-        return "\n".join(lines)
+            lines += [f"      {example}" for example in self._examples(kind)]
+        return lines
+
+    def _examples(self, kind: str) -> list[str]:
+        return [anomaly.text for anomaly in self.anomalies if anomaly.kind == kind][:MAX_EXAMPLES]
+
+    def _longest_ack_gap_during(self, entry: Round) -> float:
+        """Returns the duration, in seconds, of the longest gap that starts during a round or just before it."""
+        gaps = [gap for gap in self.ack_gaps if entry.start_ns - GAP_MARGIN_NS <= gap.start_ns <= entry.end_ns]
+        return max((gap.duration_s for gap in gaps), default=0.0)
 
 
-def _gaps(events: Sequence[Event]) -> list[tuple[int, int]]:
-    """The times between one ack and the next of the same partition."""
-    acks: dict[int, list[int]] = defaultdict(list)
+def _find_ack_gaps(events: Sequence[Event]) -> list[AckGap]:
+    ack_times: dict[int, list[int]] = defaultdict(list)
     for event in events:
         if event.event == "ack" and event.partition is not None:
-            acks[event.partition].append(event.time)
-    return [pair for times in acks.values() for pair in zip(sorted(times), sorted(times)[1:], strict=False)]
+            ack_times[event.partition].append(event.time)
+    return [AckGap(start, end) for times in ack_times.values() for start, end in pairwise(sorted(times))]
 
 
-def _longest(gaps: list[tuple[int, int]], began: int, ended: int) -> float:
-    """The longest of them that begins in a span, in s; or just before it, with the last ack before the fault."""
-    return max((b - a for a, b in gaps if began - JUST_BEFORE_NS <= a <= ended), default=0) / NS
+def _format_counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{count} {name}" for name, count in counts.items()) or "none"

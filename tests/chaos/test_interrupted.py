@@ -1,4 +1,4 @@
-"""Ctrl-C while a run kills and cuts: it ends in order, and nothing that it started is left."""
+"""Tests that Ctrl-C ends a chaos run cleanly, together with all processes that the run has started."""
 
 from __future__ import annotations
 
@@ -11,55 +11,61 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.interruption import STATUS
-from tests.chaos.processes import PROC, all_pids, running
+from tests.chaos.interruption import INTERRUPTED_STATUS
+from tests.chaos.processes import PROC, all_pids, is_running
 
 pytestmark = [
     pytest.mark.soak,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(sys.platform != "linux", reason="chaos runs are for Linux"),
+    pytest.mark.skipif(sys.platform != "linux", reason="The chaos suite requires /proc."),
 ]
 
 ROOT = Path(__file__).parents[2]
-EXIT_WAIT_S = 90
-MARK = "RAYQUEUE_CHAOS_TEST"
+EXIT_TIMEOUT_S = 90
+MARKER_VARIABLE = "RAYQUEUE_CHAOS_TEST"
 
 
-def marked(mark: str) -> list[int]:
-    """Returns the running processes that have inherited this value of the MARK variable."""
-    found = []
+def marked_pids(marker: str) -> list[int]:
+    """Returns the running processes that have inherited the marker in their environment."""
+    pids = []
     for pid in all_pids():
         try:
             environment = (PROC / str(pid) / "environ").read_bytes()
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue
-        if f"{MARK}={mark}".encode() in environment and running(pid):
-            found.append(pid)
-    return found
+        if f"{MARKER_VARIABLE}={marker}".encode() in environment and is_running(pid):
+            pids.append(pid)
+    return pids
 
 
 @pytest.fixture
-def mark(tmp_path: Path) -> Iterator[str]:
-    """What all processes of the run have in their environment; what a failed test leaves behind is ended."""
+def marker(tmp_path: Path) -> Iterator[str]:
+    """Yields a value that identifies the processes of one run. Kills those that a failed test leaves behind."""
     value = f"chaos-{os.getpid()}-{tmp_path.name}"
     yield value
-    for pid in marked(value):
+    for pid in marked_pids(value):
         os.kill(pid, signal.SIGKILL)
 
 
-def test_ctrl_c_leaves_no_process_behind(tmp_path: Path, mark: str) -> None:
+def test_ctrl_c_leaves_no_process_behind(tmp_path: Path, marker: str) -> None:
     command = [sys.executable, "-m", "tests.chaos", "1", "--faults=stop-leader", f"--out={tmp_path / 'run'}"]
     with subprocess.Popen(
-        command, cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT), MARK: mark}, start_new_session=True,
-        text=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
-    ) as process:  # fmt: skip
+        command,
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": str(ROOT), MARKER_VARIABLE: marker},
+        start_new_session=True,
+        text=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+    ) as process:
         assert process.stderr is not None
-        for line in process.stderr:
+        for line in process.stderr:  # Wait for the end of the first round.
             if "fault" in line or "stop-leader" in line:
                 break
-        assert len(marked(mark)) > 10  # Ray, the actors, the clients
-        os.killpg(process.pid, signal.SIGINT)  # as a terminal sends it
-        said = process.communicate(timeout=EXIT_WAIT_S)[1]
-    assert process.returncode == STATUS, said
-    assert marked(mark) == []
-    assert "Traceback" not in said and "nothing was judged" in said
+        assert len(marked_pids(marker)) > 10  # Ray, the actors and the clients are running.
+        os.killpg(process.pid, signal.SIGINT)  # A terminal signals the whole process group.
+        output = process.communicate(timeout=EXIT_TIMEOUT_S)[1]
+    assert process.returncode == INTERRUPTED_STATUS, output
+    assert marked_pids(marker) == []
+    assert "Traceback" not in output
+    assert "The run was interrupted" in output

@@ -16,11 +16,11 @@ import pytest
 pytestmark = [
     pytest.mark.soak,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(sys.platform != "linux", reason="faults are injected and proven by /proc"),
+    pytest.mark.skipif(sys.platform != "linux", reason="The chaos suite requires /proc."),
 ]
 
 ROOT = Path(__file__).parents[2]
-RUN_WAIT_S = 360
+RUN_TIMEOUT_S = 360
 # A few faults of each kind. `make chaos` also injects the slow ones, such as a lost node or a rolling restart.
 FAULTS = (
     "kill-leader",
@@ -36,31 +36,31 @@ SEED = 2
 ROUNDS = 10
 
 
-def chaos(out: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
+def run_chaos(out: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
     """Runs the suite, and returns the process and its report."""
     command = [sys.executable, "-m", "tests.chaos", *arguments, f"--out={out}"]
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=ROOT,
-        timeout=RUN_WAIT_S,
+        timeout=RUN_TIMEOUT_S,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
     )
-    assert (out / "report.json").exists(), done.stdout
-    return done, json.loads((out / "report.json").read_text())
+    assert (out / "report.json").exists(), result.stdout
+    return result, json.loads((out / "report.json").read_text())
 
 
 @pytest.mark.parametrize("clients", ["native", "kafka"])
 def test_faults_on_a_real_cluster_cause_no_anomaly(clients: str, tmp_path: Path) -> None:
     options = [f"--clients={clients}", f"--rounds={ROUNDS}", f"--faults={','.join(FAULTS)}"]
-    done, report = chaos(tmp_path / "run", str(SEED), *options)
-    assert done.returncode == 0, done.stdout
+    result, report = run_chaos(tmp_path / "run", str(SEED), *options)
+    assert result.returncode == 0, result.stdout
     assert set(report["anomalies"].values()) == {0} and report["problems"] == []
     assert {fault["fault"] for fault in report["faults"]} == set(FAULTS)
-    assert all(fault["proof"] for fault in report["faults"])
+    assert all(fault["evidence"] for fault in report["faults"])
     assert report["operations"]["ack"] > 1000
-    assert report["operations"]["committed"] and report["operations"]["handled"] and report["compactions"]
+    assert report["operations"]["committed"] and report["operations"]["processed"] and report["compactions"]
     assert report["operations"]["records read"] > 3 * report["operations"]["ack"]
 
 
@@ -68,7 +68,7 @@ def test_faults_on_a_real_cluster_cause_no_anomaly(clients: str, tmp_path: Path)
 def test_checker_finds_writes_lost_with_acks_1(clients: str, tmp_path: Path) -> None:
     """The planted bug treats acks=1 like acks=all while leaders are killed."""
     options = [f"--clients={clients}", "--rounds=3", "--faults=cut-and-kill-leader", "--planted=acks-1"]
-    done, report = chaos(tmp_path / "run", "5", *options)
-    assert done.returncode == 0, done.stdout
+    result, report = run_chaos(tmp_path / "run", "5", *options)
+    assert result.returncode == 0, result.stdout
     assert report["anomalies"]["lost-write"] and report["anomalies"]["inconsistent-offsets"]
-    assert not report["good"]
+    assert not report["valid"]

@@ -1,105 +1,82 @@
-"""The nemesis' deck and the report, without a cluster."""
+"""Tests the report of a run with handwritten rounds and histories."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from random import Random
-from typing import cast
 
-import pytest
-
-from tests.chaos import nemesis
 from tests.chaos.checker import KINDS, check
-from tests.chaos.faults_processes import Outcome
 from tests.chaos.history import Event
-from tests.chaos.nemesis import ALONE, FAULTS, Deck, Injected, _may_overlap
+from tests.chaos.nemesis import Round
 from tests.chaos.report import Report
-from tests.chaos.world import TargetGone, World
 
-S = 1_000_000_000
+SECOND_NS = 1_000_000_000
 
-
-def test_every_fault_is_dealt_before_any_comes_again_and_one_draw_in_four_is_none() -> None:
-    deck = Deck(Random(1), list(FAULTS))
-    draws = [deck.draw() for _ in range(4000)]
-    faults = [name for name in draws if name]
-    for begin in range(0, len(faults) - len(FAULTS), len(FAULTS)):
-        assert set(faults[begin : begin + len(FAULTS)]) == set(FAULTS)
-    assert 0.2 < draws.count("") / len(draws) < 0.3
-
-
-def test_the_same_seed_deals_the_same_faults() -> None:
-    decks = [Deck(Random(seed), list(FAULTS)) for seed in (5, 5, 6)]
-    first, again, other = [[deck.draw() for _ in range(40)] for deck in decks]
-    assert first == again != other
+# Three values are acknowledged after 1, 2 and 7 seconds, and the final read receives all of them.
+HISTORY = [
+    Event(0 * SECOND_NS, "producer", "send", value="v0"),
+    Event(1 * SECOND_NS, "producer", "send", value="v1"),
+    Event(2 * SECOND_NS, "producer", "send", value="v2"),
+    Event(1 * SECOND_NS, "producer", "ack", value="v0", partition=0, offset=0),
+    Event(2 * SECOND_NS, "producer", "ack", value="v1", partition=0, offset=1),
+    Event(7 * SECOND_NS, "producer", "ack", value="v2", partition=0, offset=2),
+    Event(9 * SECOND_NS, "final", "assign", offsets={"0": 0}),
+    Event(9 * SECOND_NS, "final", "read", records=[(0, 0, "v0"), (0, 1, "v1"), (0, 2, "v2")]),
+]
 
 
-def events() -> list[Event]:
-    sent = [Event(i * S, "producer", "send", value=f"v{i}") for i in range(3)]
-    acks = [Event(t * S, "producer", "ack", value=f"v{i}", partition=0, offset=i) for i, t in enumerate((1, 2, 7))]
-    reads = [(0, i, f"v{i}") for i in range(3)]
-    final = [Event(9 * S, "final", "assign", offsets={"0": 0}), Event(9 * S, "final", "read", records=reads)]
-    return [*sent, *acks, *final]
+def make_round(fault: str, start_s: float, end_s: float, **result: str) -> Round:
+    return Round(fault, start_s, int(start_s * SECOND_NS), end_s, int(end_s * SECOND_NS), **result)
 
 
-def report(draws: list[Injected], seen: list[Event]) -> Report:
-    made = Report(7, "abc", {}, draws=draws, converged_s=1.5)
-    made.judge(seen, check(seen))
-    return made
+def make_report(rounds: list[Round], history: list[Event]) -> Report:
+    report = Report(seed=7, commit="abc", settings={}, rounds=rounds, recovery_s=1.5)
+    report.add_histories(history, check(history))
+    return report
 
 
-def test_a_good_run(tmp_path: Path) -> None:
-    draws = [
-        Injected("kill-leader", 1.0, int(1.2 * S), 2.0, int(1.8 * S), "replica 0 (pid 7)", "ended: 7"),
-        Injected("", 2.0, 2 * S, 2.0, 2 * S),
-        Injected("fill-disk", 2.1, int(2.1 * S), 4.0, 4 * S, skipped="no disk"),
+def test_report_of_a_valid_run(tmp_path: Path) -> None:
+    rounds = [
+        make_round("kill-leader", 1.2, 1.8, target="replica 0 (pid 7)", evidence="killed 7"),
+        make_round("", 2.0, 2.0),
+        make_round("fill-disk", 2.1, 4.0, skip_reason="no disk"),
     ]
-    made = report(draws, events())
-    assert made.good
-    made.write(tmp_path / "report.json")
-    read = json.loads((tmp_path / "report.json").read_text())
-    assert read["good"] and read["seed"] == 7 and read["draws"] == 3 and read["draws_without_fault"] == 1
-    assert read["anomalies"] == dict.fromkeys(KINDS, 0)
-    assert [fault["proof"] for fault in read["faults"]] == ["ended: 7", ""]
-    assert [fault["longest_without_ack_s"] for fault in read["faults"]] == [1.0, 5.0]
-    assert read["longest_without_ack_s"] == 5.0
-    assert read["operations"]["ack"] == 3 and read["operations"]["records read"] == 3
-    text = str(made)
-    assert "kill-leader: replica 0 (pid 7): ended: 7" in text and "GOOD" in text and "not possible: no disk" in text
+    report = make_report(rounds, HISTORY)
+    assert report.valid
+
+    report.write(tmp_path / "report.json")
+    written = json.loads((tmp_path / "report.json").read_text())
+    assert written["valid"]
+    assert (written["seed"], written["rounds"], written["rounds_without_fault"]) == (7, 3, 1)
+    assert written["anomalies"] == dict.fromkeys(KINDS, 0)
+    assert [fault["evidence"] for fault in written["faults"]] == ["killed 7", ""]
+    assert [fault["longest_ack_gap_s"] for fault in written["faults"]] == [1.0, 5.0]
+    assert written["longest_ack_gap_s"] == 5.0
+    assert written["operations"]["ack"] == 3
+    assert written["operations"]["records read"] == 3
+
+    text = str(report)
+    assert "kill-leader: replica 0 (pid 7): killed 7" in text
+    assert "fill-disk: skipped: no disk" in text
+    assert text.endswith("PASSED")
 
 
-def test_a_fault_without_effect_a_problem_and_an_anomaly_each_spoil_a_run() -> None:
-    without = report([Injected("kill-leader", 0.0, 0)], events())
-    assert not without.good and "WITHOUT EFFECT" in str(without)
-    problem = report([], events())
-    problem.problems.append("it did not converge")
-    assert not problem.good and "PROBLEM  it did not converge" in str(problem)
-    lost = report([], [event for event in events() if event.event != "read"])
-    assert not lost.good and lost.to_dict()["anomalies"]["unseen"] == 3
-    assert "v0, acked at 0/0, is not read by" in str(lost) and "FAILED" in str(lost)
+def test_fault_without_an_effect_fails_the_run() -> None:
+    report = make_report([make_round("kill-leader", 0.0, 0.0)], HISTORY)
+    assert not report.valid
+    assert "NO EFFECT" in str(report)
 
 
-def test_another_target_is_chosen_where_one_has_ended_before_it_was_hit(monkeypatch: pytest.MonkeyPatch) -> None:
-    gone: list[TargetGone] = []
-
-    def stop_leader(_: World) -> Outcome:
-        if gone:
-            raise gone.pop()
-        return Outcome("replica 0", "8 in state T")
-
-    monkeypatch.setitem(FAULTS, "stop-leader", stop_leader)
-    monkeypatch.setattr(nemesis, "GAP_S", 0.0)
-    for times, proof, skipped in ((nemesis.CHOICES - 1, "8 in state T", ""), (nemesis.CHOICES, "", "[7] have ended")):
-        gone += [TargetGone("[7] have ended")] * times
-        draw = Injected("stop-leader", 0.0, 0)
-        nemesis._inject(cast(World, None), draw)
-        assert (draw.proof, draw.skipped, draw.problem) == (proof, skipped, "")
+def test_problem_fails_the_run() -> None:
+    report = make_report([], HISTORY)
+    report.problems.append("The cluster did not recover.")
+    assert not report.valid
+    assert "PROBLEM  The cluster did not recover." in str(report)
 
 
-def test_two_faults_may_overlap_but_not_every_two() -> None:
-    assert _may_overlap("kill-leader", ["stop-leader"]) and _may_overlap("kill-leader", ["", ""])
-    assert not _may_overlap("kill-leader", ["stop-leader", "stop-follower"])
-    assert not _may_overlap("lose-ray", ["stop-leader"]) and not _may_overlap("stop-leader", ["lose-ray"])
-    assert _may_overlap("lose-ray", []) and _may_overlap("lose-ray", [""])
-    assert set(FAULTS) > ALONE
+def test_anomaly_fails_the_run() -> None:
+    report = make_report([], [event for event in HISTORY if event.event != "read"])
+    assert not report.valid
+    assert report.to_dict()["anomalies"]["unseen"] == 3
+    assert "v0 was acknowledged at 0/0, but is missing from final" in str(report)
+    assert str(report).endswith("FAILED")

@@ -1,4 +1,4 @@
-"""Waiting for what other processes bring about; an error of ours or of Ray counts as not yet."""
+"""Waits for conditions while the cluster may be unavailable."""
 
 from __future__ import annotations
 
@@ -11,33 +11,35 @@ from ray.exceptions import RayError
 
 from rayqueue.errors import RayQueueError
 
-INTERVAL_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
-class NotYet(AssertionError):
-    """Something did not come about in its time."""
+class WaitTimeout(AssertionError):
+    """A condition did not become true within its timeout."""
 
 
-def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
-    """What `condition` gives once it is true.
+def wait_for(condition: Callable[[], Any], timeout_s: float, description: str) -> Any:
+    """Calls `condition` until it returns a true value, and returns that value.
+
+    An error from rayqueue or Ray counts as false, because a fault can make any request fail. `description` completes
+    the phrase "waiting for" in the error message.
 
     Raises:
-        NotYet: it did not become true in that time.
+        WaitTimeout: The condition did not become true within `timeout_s`.
     """
     deadline = time.monotonic() + timeout_s
-    pause = threading.Event()
-    last = ""
+    last_error = ""
     while True:
         try:
-            if found := condition():
-                return found
+            if result := condition():
+                return result
         except (RayQueueError, RayError) as error:
-            last = f" ({type(error).__name__}: {error})"
+            last_error = f" The last error was {type(error).__name__}: {error}"
         if time.monotonic() > deadline:
-            raise NotYet(f"{what} did not come about in {timeout_s:g} s{last}")
-        pause.wait(INTERVAL_S)
+            raise WaitTimeout(f"Timed out after {timeout_s:g} s waiting for {description}.{last_error}")
+        pause(POLL_INTERVAL_S)
 
 
 def pause(seconds: float) -> None:
-    """Lets time pass: how long a fault lasts is part of the schedule, not something to wait for."""
+    """Sleeps for a duration that is part of the schedule, such as a fault's length. Use `wait_for` for a condition."""
     threading.Event().wait(seconds)

@@ -1,4 +1,4 @@
-"""A member of a consumer group, which runs in its own process: `python -m tests.chaos.member`.
+"""A member of a consumer group, which runs in its own process: `python -m tests.chaos.group_member`.
 
 The member records what it receives. It commits at random intervals and before it gives up partitions. When its standard
 input closes, it continues until the group has committed the end of the topic, and then leaves.
@@ -18,26 +18,35 @@ from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import KafkaConsumer
-from tests.chaos.workload import AFTER_ERROR_S, POLL_S, named, told_to_end, value_of
+from tests.chaos.workload import ERROR_BACKOFF_S, POLL_TIMEOUT_S, describe_error, stop_on_stdin_close, value_of
 
-SESSION_MS = 6_000
-COMMIT_EVERY_S = 0.5
-BATCH = 200
+SESSION_TIMEOUT_MS = 6_000
+MEAN_COMMIT_INTERVAL_S = 0.5
+MAX_POLL_RECORDS = 200
 
-_CLASSIC = {"group.protocol": "classic", "session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": SESSION_MS // 6}
+_CLASSIC_SETTINGS = {
+    "group.protocol": "classic",
+    "session.timeout.ms": SESSION_TIMEOUT_MS,
+    "heartbeat.interval.ms": SESSION_TIMEOUT_MS // 6,
+}
 # The settings of the groups that use confluent-kafka. With KIP-848, the cluster sets the session timeout.
 KAFKA_GROUPS = {
-    "eager": {**_CLASSIC, "partition.assignment.strategy": "range"},
-    "cooperative": {**_CLASSIC, "partition.assignment.strategy": "cooperative-sticky"},
+    "eager": {**_CLASSIC_SETTINGS, "partition.assignment.strategy": "range"},
+    "cooperative": {**_CLASSIC_SETTINGS, "partition.assignment.strategy": "cooperative-sticky"},
     "kip848": {"group.protocol": "consumer"},
 }
 
 
 class Member:
+    """Consumes the topic in a group, and records its assignments, records and commits."""
+
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
-        self._topic, self._partitions, self._end_timeout_s = args.topic, args.partitions, args.end_timeout
-        self._history, self._random = history, random.Random(args.seed)
-        self._handled: dict[int, int] = {}  # The next offset of each owned partition that has uncommitted records.
+        self._topic = args.topic
+        self._partitions = args.partitions
+        self._end_timeout_s = args.end_timeout
+        self._history = history
+        self._random = random.Random(args.seed)
+        self._uncommitted: dict[int, int] = {}  # The next offset of each owned partition with uncommitted records.
         settings = {
             "bootstrap.servers": args.servers,
             "group.id": args.group,
@@ -48,7 +57,7 @@ class Member:
         if args.group in KAFKA_GROUPS:
             self._consumer = KafkaConsumer({**settings, **KAFKA_GROUPS[args.group]})
         else:
-            self._consumer = rayqueue.Consumer({**settings, "session.timeout.ms": SESSION_MS})
+            self._consumer = rayqueue.Consumer({**settings, "session.timeout.ms": SESSION_TIMEOUT_MS})
 
     def run(self, stop: threading.Event) -> int:
         """Consumes until `stop` is set and the group has reached the end of the topic. Returns the exit status."""
@@ -60,15 +69,16 @@ class Member:
                 self._poll()
                 if time.monotonic() >= commit_at:
                     self._commit()
-                    commit_at = time.monotonic() + self._random.uniform(0, 2 * COMMIT_EVERY_S)
+                    commit_at = time.monotonic() + self._random.uniform(0, 2 * MEAN_COMMIT_INTERVAL_S)
                 if not stop.is_set():
                     continue
                 deadline = deadline or time.monotonic() + self._end_timeout_s
-                if self._at_the_end():
+                if self._group_is_at_end():
                     self._history.add("done")
                     return 0
                 if time.monotonic() > deadline:
-                    self._history.add("error", error=f"the group is not at the end after {self._end_timeout_s:g} s")
+                    message = f"The group did not reach the end of the topic within {self._end_timeout_s:g} s."
+                    self._history.add("error", error=message)
                     return 1
 
     def _subscribe(self) -> None:
@@ -86,58 +96,63 @@ class Member:
 
     def _poll(self) -> None:
         try:
-            messages = self._consumer.consume(BATCH, timeout=POLL_S)
+            messages = self._consumer.consume(MAX_POLL_RECORDS, timeout=POLL_TIMEOUT_S)
         except RayQueueError as error:
-            self._history.add("error", error=named(error))
-            threading.Event().wait(AFTER_ERROR_S)
+            self._history.add("error", error=describe_error(error))
+            time.sleep(ERROR_BACKOFF_S)
             return
         if messages:
-            self._history.add("handled", records=[(m.partition, m.offset, value_of(m.value)) for m in messages])
-            self._handled.update((m.partition, m.offset + 1) for m in messages)
+            self._history.add("processed", records=[(m.partition, m.offset, value_of(m.value)) for m in messages])
+            self._uncommitted.update((m.partition, m.offset + 1) for m in messages)
 
     def _commit(self) -> None:
-        if not self._handled:
+        if not self._uncommitted:
             return
-        offsets = {str(partition): offset for partition, offset in self._handled.items()}
-        wanted = [TopicPartition(self._topic, partition, offset) for partition, offset in self._handled.items()]
-        self._handled = {}
+        offsets = {str(partition): offset for partition, offset in self._uncommitted.items()}
+        positions = [TopicPartition(self._topic, partition, offset) for partition, offset in self._uncommitted.items()]
+        self._uncommitted = {}
         self._history.add("commit", offsets=offsets)
         try:
-            self._consumer.commit(offsets=wanted)
+            self._consumer.commit(offsets=positions)
         except RayQueueError as error:  # The commit may or may not have taken effect.
-            self._history.add("uncommitted", error=named(error))
+            self._history.add("commit-unknown", error=describe_error(error))
         else:
             self._history.add("committed", offsets=offsets)
 
     def _on_assign(self, _: object, partitions: list[TopicPartition]) -> None:
-        self._history.add("given", offsets={str(tp.partition): -1 for tp in partitions})
+        self._history.add("partitions-assigned", partitions=[tp.partition for tp in partitions])
 
     def _on_revoke(self, _: object, partitions: list[TopicPartition]) -> None:
         self._commit()
-        self._drop("revoked", partitions)
+        self._release("partitions-revoked", partitions)
 
     def _on_lost(self, _: object, partitions: list[TopicPartition]) -> None:
-        self._drop("lost", partitions)
+        self._release("partitions-lost", partitions)
 
-    def _drop(self, event: str, partitions: list[TopicPartition]) -> None:
-        self._history.add(event, offsets={str(tp.partition): -1 for tp in partitions})
+    def _release(self, event: str, partitions: list[TopicPartition]) -> None:
+        self._history.add(event, partitions=[tp.partition for tp in partitions])
         for tp in partitions:
-            self._handled.pop(tp.partition, None)
+            self._uncommitted.pop(tp.partition, None)
 
-    def _at_the_end(self) -> bool:
-        all_of_it = [TopicPartition(self._topic, partition) for partition in range(self._partitions)]
+    def _group_is_at_end(self) -> bool:
+        """Returns whether the group has committed the end offset of every partition."""
+        partitions = [TopicPartition(self._topic, partition) for partition in range(self._partitions)]
         try:
-            committed = self._consumer.committed(all_of_it)
-            ends = [self._consumer.get_watermark_offsets(tp).high for tp in all_of_it]
+            committed = self._consumer.committed(partitions)
+            ends = [self._consumer.get_watermark_offsets(tp).high for tp in partitions]
         except RayQueueError as error:
-            print(f"the end is not known yet: {named(error)}", file=sys.stderr, flush=True)
+            print(
+                f"Cannot compare the committed offsets with the end offsets yet: {describe_error(error)}",
+                file=sys.stderr,
+                flush=True,
+            )
             return False
         return all((tp.offset or 0) >= end for tp, end in zip(committed, ends, strict=True))
 
 
 def main() -> int:
     """Returns 1 if the group did not reach the end of the topic in time."""
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.member", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.chaos.group_member", description=__doc__)
     parser.add_argument("--name", required=True, help="The name of the member in its history.")
     parser.add_argument("--group", required=True, choices=["native", *KAFKA_GROUPS], help="The group to join.")
     parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
@@ -147,7 +162,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end.")
     args = parser.parse_args()
-    return Member(args, Recorder(args.history, args.name, args.group)).run(told_to_end())
+    return Member(args, Recorder(args.history, args.name, args.group)).run(stop_on_stdin_close())
 
 
 if __name__ == "__main__":
