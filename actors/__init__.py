@@ -1,5 +1,5 @@
-"""The processes of a cluster: thin shells around the pure packages. Shipped as `rayqueue.actors`."""
+"""The processes of a cluster and their deployment on Ray. This directory is installed as `rayqueue.actors`."""
 
 if __name__ == "actors":
-    # Two names for one module would be two modules: classes pickled under one are unknown under the other.
-    raise ImportError("this package is rayqueue.actors, not actors: put the directory above it on the path")
+    # A second name would load a second copy of each module, whose classes would not match those in pickles.
+    raise ImportError("Import this package as `rayqueue.actors`, not as `actors`.")

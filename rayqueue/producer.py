@@ -140,7 +140,7 @@ class BaseProducer(ABC, Generic[DriverT]):
             record, size = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
 
         future_type = self._future_type
-        # `client.accumulator` explains why this loop needs no lock.
+        # `client.producer.accumulator` explains why this loop needs no lock.
         while (batch := state.open_batch) is not None and (fields := batch.fields) is not None:
             room = batch.room - size
             if room < 0:

@@ -53,7 +53,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     The files that need Ray take longest and share one worker, so they start first in a parallel run. Unit tests follow,
     then the files that set their own timeout.
     """
-    long = {item.path for item in items if item.get_closest_marker("timeout")}
+    with_timeout = {item.path for item in items if item.get_closest_marker("timeout")}
     on_ray = {path for path in {item.path for item in items} if "PYTEST_XDIST_WORKER" in os.environ and needs_ray(path)}
 
     def cost(item: pytest.Item) -> int:
@@ -61,7 +61,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             return -1
         if "unit" in item.path.parts:
             return 0
-        return 1 if item.path in long else 2
+        return 1 if item.path in with_timeout else 2
 
     items.sort(key=cost)
 
@@ -83,12 +83,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     """Distributes whole files to workers, and gives all files that need Ray to one worker so that Ray starts once."""
     from xdist.scheduler import LoadFileScheduling
 
-    class OneRay(LoadFileScheduling):
+    class SharedRayScheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
             file = super()._split_scope(nodeid)
             return "on Ray" if needs_ray(config.rootpath / file) else file
 
-    return OneRay(config, log) if config.option.dist == "loadfile" else None
+    return SharedRayScheduling(config, log) if config.option.dist == "loadfile" else None
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def soak() -> int:
 
 
 @pytest.fixture(autouse=True)
-def no_broken_invariant(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def fail_on_logged_assertion(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Fails the test if a background thread logged an AssertionError, which would otherwise go unnoticed."""
     yield
     errors = [record.exc_info[1] for record in caplog.get_records("call") if record.exc_info]
@@ -123,14 +123,14 @@ def ray_connection(ray_address: str) -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def interruptible() -> None:
+def restore_sigint_handler() -> None:
     """Restores the SIGINT handler, which is disabled in the background jobs of a shell without job control."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Hides the developer's settings from the tests, and keeps test data out of the home directory."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("RAYQUEUE_TOKEN", "RAYQUEUE_LOG", "RAY_ADDRESS"):

@@ -1,4 +1,4 @@
-"""A signal at a place of the test's choosing: at the n-th moment at which Python would have run its handler."""
+"""Raises a signal at a chosen point in the code, so that a test can try every point at which one can arrive."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from typing import Any
 
 
 class Interrupter:
-    """Raises a signal once, in the code given, and only in the thread that enters `armed`, which is to be the main one.
+    """Raises one signal at the n-th signal check in the given code. The main thread must enter `armed`.
 
-    Python looks for signals when a call has returned and when a loop turns. Those are the moments counted, so every
-    place found is one where a real signal can strike.
+    Python checks for signals after a call returns and when a loop starts its next iteration. `moment` counts only those
+    checks, starting at 1, so a real signal could arrive at every point that the interrupter chooses.
 
     Attributes:
-        place: where it struck, as "function:line"; empty if it did not.
+        place: The point at which the signal was raised, as "function:line", or "" if it has not been raised.
     """
 
     def __init__(self, codes: set[CodeType], moment: int, number: int = signal.SIGINT) -> None:
         self._codes = codes
         self._number = number
-        self._left = moment
+        self._remaining_checks = moment
         self._checks: dict[CodeType, frozenset[int]] = {}
         self.place = ""
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Traces the block."""
+        """Counts the signal checks inside the block, and raises the signal at the chosen one."""
         before = sys.gettrace()
         sys.settrace(self._on_call)
         try:
@@ -42,27 +42,27 @@ class Interrupter:
         if frame.f_code not in self._codes or self.place:
             return None
         if frame.f_code not in self._checks:
-            self._checks[frame.f_code] = _checked_after(frame.f_code)
+            self._checks[frame.f_code] = _signal_check_offsets(frame.f_code)
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self._on_event
 
     def _on_event(self, frame: FrameType, event: str, arg: Any) -> Any:
         if event == "opcode" and not self.place and frame.f_lasti in self._checks[frame.f_code]:
-            self._left -= 1
-            if not self._left:
+            self._remaining_checks -= 1
+            if not self._remaining_checks:
                 self.place = f"{frame.f_code.co_name}:{frame.f_lineno}"
                 signal.raise_signal(self._number)
         return self._on_event
 
 
-def _checked_after(code: CodeType) -> frozenset[int]:
-    """Where the instructions stand before which signals are looked for: behind calls, and where loops begin again."""
+def _signal_check_offsets(code: CodeType) -> frozenset[int]:
+    """Returns the offsets of the instructions that follow a call or start a loop iteration."""
     found = set()
-    called = False
+    follows_call = False
     for instruction in dis.get_instructions(code):
-        if called:
+        if follows_call:
             found.add(instruction.offset)
-        called = instruction.opname.startswith("CALL")
+        follows_call = instruction.opname.startswith("CALL")
         if (
             "JUMP" in instruction.opname
             and isinstance(instruction.argval, int)
@@ -73,7 +73,7 @@ def _checked_after(code: CodeType) -> frozenset[int]:
 
 
 def codes_of(*owners: Any) -> set[CodeType]:
-    """The code of functions, and of all functions of classes."""
+    """Returns the code objects of the given functions, and of all methods of the given classes."""
     found = set()
     for owner in owners:
         members = vars(owner).values() if isinstance(owner, type) else [owner]

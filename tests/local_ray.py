@@ -19,8 +19,8 @@ sys.stdin.read()
 ray.shutdown()
 """
 # Ray's log monitor would list all files ten times a second, which costs a twentieth of a core.
-_SELDOM = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "60"}
-END_S = 60.0
+_QUIET_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "60"}
+EXIT_TIMEOUT_S = 60.0
 
 
 @contextmanager
@@ -33,16 +33,16 @@ def local_ray() -> Iterator[str]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, **_SELDOM},
+            env={**os.environ, **_QUIET_LOG_MONITOR},
             start_new_session=True,
             cwd=directory,
         )
         assert process.stdin is not None and process.stdout is not None
         try:
             address = process.stdout.readline().strip()
-            assert address, f"Ray did not start: status {process.wait(END_S)}"
+            assert address, f"Ray did not start: status {process.wait(EXIT_TIMEOUT_S)}"
             yield address
         finally:
             process.stdin.close()
-            process.wait(END_S)
+            process.wait(EXIT_TIMEOUT_S)
             process.stdout.close()

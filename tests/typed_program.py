@@ -1,4 +1,4 @@
-"""What strict type checkers make of a user's program: `make types` checks it, nobody runs it."""
+"""A user's program that must pass strict type checking. `make types` checks it, and it is never run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rayqueue import AdminClient, Consumer, OffsetAndTimestamp, TopicPartition
 
 
 def offsets(consumer: Consumer, admin: AdminClient, times: dict[tuple[str, int], datetime]) -> None:
-    """Offsets go from call to call, by TopicPartition or by pairs."""
+    """The offsets that one call returns are valid arguments of another. A key is a `TopicPartition` or a pair."""
     lag = consumer.lag()
     admin.reset_group_offsets("stats", lag)
     admin.delete_records(lag)
@@ -25,7 +25,7 @@ def offsets(consumer: Consumer, admin: AdminClient, times: dict[tuple[str, int],
 
 
 def commits(consumer: Consumer) -> None:
-    """What comes back depends on what is asked."""
+    """The return types depend on the arguments."""
     assert_type(consumer.commit(), list[TopicPartition])
     assert_type(consumer.commit(asynchronous=True), Future[None])
     assert_type(consumer.committed(("clicks", 0)), int | None)
@@ -33,11 +33,11 @@ def commits(consumer: Consumer) -> None:
 
 
 def delivered(error: rayqueue.RayQueueError | None, metadata: rayqueue.RecordMetadata) -> None:
-    """A callback."""
+    """A delivery callback."""
 
 
 def produces(producer: rayqueue.Producer, headers: Mapping[str, bytes]) -> None:
-    """Records, and tables as lists of dicts."""
+    """The producer accepts single records, and tables as lists of dicts."""
     sent = producer.produce("clicks", {"carrier": "UA"}, key="u1", headers=headers, on_delivery=delivered)
     assert_type(sent.result(timeout=10).offset, int)
     for partition, base_offset, count in producer.produce_batch("clicks", [{"value": b"a"}]).result():

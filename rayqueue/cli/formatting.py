@@ -1,6 +1,6 @@
 """Formatting of records as text or JSON for `topic consume` and `log dump`.
 
-`protocol.json_columns` defines the JSON form of the values, which `json_input` reads back without loss.
+`format.json_columns` defines the JSON form of the values, which `json_input` reads back without loss.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Conversion of JSON lines to the columns of a typed topic. `protocol.json_columns` defines the form of the values."""
+"""Conversion of JSON lines to the columns of a typed topic. `format.json_columns` defines the form of the values."""
 
 from __future__ import annotations
 

@@ -84,8 +84,13 @@ def receives_nothing(sock: socket.socket) -> bool:
 
 def test_proxy_forwards_all_data_and_a_half_close(echo_port: int) -> None:
     data = os.urandom(LARGE_BYTES)
+
+    def send_and_half_close(sock: socket.socket) -> None:
+        sock.sendall(data)
+        sock.shutdown(socket.SHUT_WR)
+
     with connect(echo_port) as sock:
-        sender = threading.Thread(target=lambda: (sock.sendall(data), sock.shutdown(socket.SHUT_WR)))
+        sender = threading.Thread(target=send_and_half_close, args=(sock,))
         sender.start()
         assert receive(sock, LARGE_BYTES + 1) == data
         sender.join(TIMEOUT_S)

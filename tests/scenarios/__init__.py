@@ -1,1 +1,1 @@
-"""Golden scenarios: protocol stories in prose-like commands, with what they print."""
+"""Scripted Raft scenarios. Each file lists commands together with their expected output."""

@@ -1,1 +1,1 @@
-"""Simulated clusters of protocol cores; `python -m tests.simulation SEED` runs one."""
+"""Deterministic simulations of the protocols under faults. Run them with `python -m tests.simulation SEED`."""

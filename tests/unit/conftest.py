@@ -1,4 +1,4 @@
-"""Unit tests run without Ray: an import of it inside one fails there, however deep it hides."""
+"""Unit tests run without Ray. A test fails if it imports Ray, even indirectly."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`import ray` raises ModuleNotFoundError ("import of ray halted"), also when another test has imported it."""
+    """Makes `import ray` raise `ModuleNotFoundError`, even if another test has already imported it."""
     monkeypatch.setitem(sys.modules, "ray", None)

@@ -1,7 +1,7 @@
 """The network client: connections, handshakes, correlation ids, request deadlines and backoff.
 
 This module does no I/O. A `Connection` receives bytes from its `Transport` and passes frames to it. The drivers in
-`client.drivers` implement transports with sockets, and tests implement them in memory.
+`client.network.drivers` implement transports with sockets, and tests implement them in memory.
 """
 
 from __future__ import annotations

@@ -296,7 +296,7 @@ class TopicBatch:
         """
         topic, source, config = self.topic, self.source, self.topic.config
         topic_id, partition_count = topic.info.topic_id, topic.partition_count
-        # `protocol.small_batches` encodes a few records of the default schema much faster than Arrow does.
+        # `format.small_batches` encodes a few records of the default schema much faster than Arrow does.
         small_size = min(config.batch_size, BYTES_MAX) if not topic.typed and topic.codec == "none" else 0
         has_keys = type(source) is list and partition_count > 1 and source[KEY] is not None
         small_count = MAX_KEYS_HASHED_IN_PYTHON if has_keys else WRITE_RECORDS_MAX

@@ -15,12 +15,12 @@ Files
                                         marker that shows that the log exists. Until the first write, its name
                                         ends with `.unwritten`. A log without a marker counts as lost.
 
-    .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`protocol.batch_header`)
+    .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`format.batch_header`)
     +-----------------------------------+
     | schema                            |        +---------------------------------------------+
     +-----------------------------------+ <----- | offsets, position, length, header, own CRC  |
     | batch: metadata (header, CRC)     |        +---------------------------------------------+
-    |        body (`protocol.ipc`)      |   +--- | ...                                         |
+    |        body (`format.ipc`)        |   +--- | ...                                         |
     +-----------------------------------+ <-+    +---------------------------------------------+
     | batch                             |
     +-----------------------------------+

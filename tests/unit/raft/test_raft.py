@@ -1,4 +1,4 @@
-"""The Raft state raft, one node at a time."""
+"""The Raft state machine, one node at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A value comes back equal or is refused: as a row, in a table or a DataFrame, and as JSON on the command line."""
+"""A value is stored unchanged or is rejected, whether it arrives in a row, a table, a DataFrame or JSON."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def decimals(digits: int, places: int) -> st.SearchStrategy[Decimal]:
     return integers(1 - 10**digits, 10**digits - 1).map(lambda number: Decimal(f"{number}e-{places}"))
 
 
-ODD = st.sampled_from([math.nan, math.inf, -math.inf, 0.5, 3.0])
-# Types that people take for each other, with the values of each; times as the numbers that are stored.
+SPECIAL_FLOATS = st.sampled_from([math.nan, math.inf, -math.inf, 0.5, 3.0])
+# Each family has types that users confuse with each other, and their values. Times are given as stored integers.
 NUMBERS = {
     pa.int8(): integers(-128, 127),
     pa.int64(): integers(-(2**63), 2**63 - 1),
     pa.uint64(): integers(0, 2**64 - 1),
-    pa.float16(): (st.floats(width=16) | ODD).map(np.float16),
-    pa.float32(): st.floats(width=32) | ODD,
-    pa.float64(): st.floats() | ODD,
+    pa.float16(): (st.floats(width=16) | SPECIAL_FLOATS).map(np.float16),
+    pa.float32(): st.floats(width=32) | SPECIAL_FLOATS,
+    pa.float64(): st.floats() | SPECIAL_FLOATS,
     pa.decimal128(5, 2): decimals(5, 2),
     pa.decimal128(30, 4): decimals(30, 4),
     pa.bool_(): st.booleans(),
@@ -55,12 +55,12 @@ INSTANTS = {
     pa.timestamp("ms", "UTC"): integers(-(10**13), 10**14),
     pa.timestamp("ns", "-03:30"): integers(-(2**62), 2**62),
 }
-CLOCKS = {pa.time32("s"): integers(0, 86_399), pa.time64("us"): integers(0, 86_400 * 10**6 - 1)}
-SPANS = {pa.duration("s"): integers(-(10**12), 10**12), pa.duration("ns"): integers(-(2**62), 2**62)}
-KINDRED = [NUMBERS, NUMBERS | TEXTS, TEXTS, DATES, INSTANTS, CLOCKS | SPANS]
-LEAVES = {kind: values for kindred in KINDRED for kind, values in kindred.items()}
+TIMES_OF_DAY = {pa.time32("s"): integers(0, 86_399), pa.time64("us"): integers(0, 86_400 * 10**6 - 1)}
+DURATIONS = {pa.duration("s"): integers(-(10**12), 10**12), pa.duration("ns"): integers(-(2**62), 2**62)}
+FAMILIES = [NUMBERS, NUMBERS | TEXTS, TEXTS, DATES, INSTANTS, TIMES_OF_DAY | DURATIONS]
+LEAVES = {kind: values for family in FAMILIES for kind, values in family.items()}
 
-NESTS = [
+CONTAINERS = [
     lambda kind: kind,
     pa.list_,
     lambda kind: pa.list_(kind, 2),
@@ -82,48 +82,59 @@ def values_of(kind: pa.DataType) -> st.SearchStrategy[Any]:
 
 @st.composite
 def cases(draw: st.DrawFn) -> tuple[pa.Array, pa.DataType]:
-    """A column, and the type of a topic's column, which is more or less like it."""
-    leaves, nests = st.sampled_from(list(draw(st.sampled_from(KINDRED)))), st.sampled_from(NESTS)
-    kind, wanted = draw(leaves), draw(leaves)
-    for nest in draw(st.lists(nests, max_size=2)):
-        kind, wanted = nest(kind), draw(st.just(nest) | nests)(wanted)
-    return pa.array([draw(values_of(kind)), None], kind), wanted
+    """Generates a column, and a similar or equal type for the topic's column."""
+    leaves, containers = st.sampled_from(list(draw(st.sampled_from(FAMILIES)))), st.sampled_from(CONTAINERS)
+    kind, target = draw(leaves), draw(leaves)
+    for container in draw(st.lists(containers, max_size=2)):
+        kind, target = container(kind), draw(st.just(container) | containers)(target)
+    return pa.array([draw(values_of(kind)), None], kind), target
 
 
-def same(sent: Any, back: Any, kind: pa.DataType, rounds: bool) -> bool:
-    """Equal but for the form: text and its bytes, a date and its midnight, a dict and its pairs, a float and its
-    decimal. rounds: a number may become the nearest float32 or float16."""
-    if sent is None or back is None:
-        return sent is back
+def equivalent(sent: Any, stored_value: Any, kind: pa.DataType, rounds: bool) -> bool:
+    """Returns whether two values are equal apart from their representation.
+
+    Text equals its bytes, a date equals its midnight, a dict equals its pairs, and a float equals its decimal. With
+    `rounds`, a number also equals the nearest float32 or float16.
+    """
+    if sent is None or stored_value is None:
+        return sent is stored_value
     if kind.num_fields:
-        return isinstance(sent, (dict, list, tuple)) and same_inside(sent, back, kind, rounds)
+        return isinstance(sent, (dict, list, tuple)) and nested_equivalent(sent, stored_value, kind, rounds)
     if isinstance(sent, (str, bytes)):
-        return len({one.encode() if isinstance(one, str) else one for one in (sent, back)}) == 1
+        return len({one.encode() if isinstance(one, str) else one for one in (sent, stored_value)}) == 1
     if isinstance(sent, date):
-        return bool(moment(sent) == moment(back))
-    if {type(sent), type(back)} == {float, Decimal}:
-        return math.isclose(sent, back, rel_tol=1e-6)  # the digits of a float32
-    if rounds and isinstance(sent, (int, float)) and kind in (pa.float16(), pa.float32()) and math.isfinite(back):
+        return bool(to_datetime(sent) == to_datetime(stored_value))
+    if {type(sent), type(stored_value)} == {float, Decimal}:
+        return math.isclose(sent, stored_value, rel_tol=1e-6)  # This is the precision of a float32.
+    if (
+        rounds
+        and isinstance(sent, (int, float))
+        and kind in (pa.float16(), pa.float32())
+        and math.isfinite(stored_value)
+    ):
         sent = float(kind.to_pandas_dtype()(sent))
-    return bool(sent == back or (sent != sent and back != back))
+    return bool(sent == stored_value or (sent != sent and stored_value != stored_value))
 
 
-def same_inside(sent: Any, back: Any, kind: pa.DataType, rounds: bool) -> bool:
+def nested_equivalent(sent: Any, stored_value: Any, kind: pa.DataType, rounds: bool) -> bool:
     if pa.types.is_struct(kind):
         pairs = sent.items() if isinstance(sent, dict) else sent
-        sent = [*pairs, *((name, None) for name in back if name not in dict(pairs))]
-        return all(same(v, back[k], kind[k].type, rounds) if k in back else v is None for k, v in sent)
-    if len(sent) != len(back):
+        sent = [*pairs, *((name, None) for name in stored_value if name not in dict(pairs))]
+        return all(
+            equivalent(v, stored_value[k], kind[k].type, rounds) if k in stored_value else v is None for k, v in sent
+        )
+    if len(sent) != len(stored_value):
         return False
     if pa.types.is_map(kind):
-        both = zip(sent.items() if isinstance(sent, dict) else sent, back, strict=True)
+        both = zip(sent.items() if isinstance(sent, dict) else sent, stored_value, strict=True)
         return all(
-            same(a[0], b[0], kind.key_type, rounds) and same(a[1], b[1], kind.item_type, rounds) for a, b in both
+            equivalent(a[0], b[0], kind.key_type, rounds) and equivalent(a[1], b[1], kind.item_type, rounds)
+            for a, b in both
         )
-    return all(same(a, b, kind.value_type, rounds) for a, b in zip(sent, back, strict=True))
+    return all(equivalent(a, b, kind.value_type, rounds) for a, b in zip(sent, stored_value, strict=True))
 
 
-def moment(value: date) -> datetime:
+def to_datetime(value: date) -> datetime:
     if not isinstance(value, datetime):
         return datetime.combine(value, time())
     return value.astimezone(UTC) if value.tzinfo else value
@@ -159,17 +170,25 @@ def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
     return batch_of(parse_rows(printed, pa.schema([schema.field("x")]), 1), schema)
 
 
-def check(way: Any, column: pa.Array, kind: pa.DataType) -> None:
-    stored = way(column, typed_log_schema(pa.schema([("x", kind)])))
+def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:
+    stored = convert(column, typed_log_schema(pa.schema([("x", kind)])))
     stored.validate(full=True)
     assert stored.type == kind
-    for sent, back in zip(column.to_pylist(), stored.to_pylist(), strict=True):
-        assert same(sent, back, kind, rounds=way not in (as_arrow, as_frame)), (way.__name__, sent, back, kind)
+    for sent, stored_value in zip(column.to_pylist(), stored.to_pylist(), strict=True):
+        assert equivalent(sent, stored_value, kind, rounds=convert not in (as_arrow, as_frame)), (
+            convert.__name__,
+            sent,
+            stored_value,
+            kind,
+        )
 
 
-def json_tells_apart(kind: pa.DataType, wanted: pa.DataType) -> bool:
-    """JSON has no types: a decimal or a NaN is text in it, bytes may be an object, and a float32 has few digits."""
-    given, taken = set(leaf_types(kind)), set(leaf_types(wanted))
+def json_is_unambiguous(kind: pa.DataType, target: pa.DataType) -> bool:
+    """Returns whether JSON keeps enough information for a conversion between the two types.
+
+    In JSON, a decimal or a NaN is text, bytes may be an object, and a float32 has few digits.
+    """
+    given, taken = set(leaf_types(kind)), set(leaf_types(target))
     return not (given | taken) & TEXTS.keys() and not given & {pa.float16(), pa.float32()}
 
 
@@ -179,17 +198,17 @@ def json_tells_apart(kind: pa.DataType, wanted: pa.DataType) -> bool:
 @example((pa.array([70_000]), pa.float16()))
 @example((pa.array([["1"]]), pa.list_(pa.int8())))
 @example((pa.array([[("a", 1), ("a", 2)]], pa.map_(pa.string(), pa.int8())), pa.struct({"a": pa.int8()})))
-def test_a_value_comes_back_equal_or_is_refused(case: tuple[pa.Array, pa.DataType]) -> None:
-    column, wanted = case
-    for way in (as_rows, as_dicts, as_arrow, as_frame, as_json):
-        check(way, column, column.type)  # its own type never refuses it
-        if way is not as_json or json_tells_apart(column.type, wanted):
+def test_value_is_stored_unchanged_or_is_rejected(case: tuple[pa.Array, pa.DataType]) -> None:
+    column, target = case
+    for convert in (as_rows, as_dicts, as_arrow, as_frame, as_json):
+        check(convert, column, column.type)  # A column of the topic's own type is never rejected.
+        if convert is not as_json or json_is_unambiguous(column.type, target):
             with suppress(SchemaMismatch):
-                check(way, column, wanted)
+                check(convert, column, target)
 
 
 @pytest.mark.parametrize(
-    ("value", "kind", "wanted"),
+    ("value", "kind", "target"),
     [
         ([1, math.nan], pa.list_(pa.float32()), pa.list_(pa.float32(), 2)),
         ({"a": 1000, "b": math.nan}, *(pa.struct({"a": pa.timestamp(u), "b": pa.float64()}) for u in ("ms", "s"))),
@@ -197,15 +216,15 @@ def test_a_value_comes_back_equal_or_is_refused(case: tuple[pa.Array, pa.DataTyp
         (datetime(2026, 1, 1), pa.timestamp("ns"), pa.date32()),
     ],
 )
-def test_a_cast_that_loses_nothing_is_made(value: Any, kind: pa.DataType, wanted: pa.DataType) -> None:
-    check(as_arrow, pa.array([None, value, None], kind).slice(1), wanted)
+def test_lossless_cast_is_accepted(value: Any, kind: pa.DataType, target: pa.DataType) -> None:
+    check(as_arrow, pa.array([None, value, None], kind).slice(1), target)
 
 
-@pytest.mark.parametrize("kind", [*DATES, *INSTANTS, *SPANS], ids=str)
+@pytest.mark.parametrize("kind", [*DATES, *INSTANTS, *DURATIONS], ids=str)
 @given(data=st.data())
-def test_a_time_that_python_cannot_hold_comes_back_from_json(kind: pa.DataType, data: st.DataObject) -> None:
-    most = 2 ** (kind.bit_width - 1) - 1
-    # A time of day beside it is printed as a number, too.
+def test_time_outside_the_range_of_python_survives_json(kind: pa.DataType, data: st.DataObject) -> None:
+    largest = 2 ** (kind.bit_width - 1) - 1
+    # A time of day in the equivalent column is then also printed as a number.
     both = pa.struct([("far", kind), ("clock", pa.time32("s"))])
-    column = pa.array([{"far": data.draw(integers(-most, most) | st.just(3_000_000)), "clock": 1}], both)
+    column = pa.array([{"far": data.draw(integers(-largest, largest) | st.just(3_000_000)), "clock": 1}], both)
     assert as_json(column, typed_log_schema(pa.schema([("x", both)]))).equals(column)
