@@ -81,7 +81,6 @@ class Broker(BrokerActor):
         self._start_groups = start_groups
         self._start_console = start_console
         self._stop_console = stop_console
-        self._needs_group_coordinator = False
         self._needs_console = False
         self._may_have_console = True  # An earlier process may have started one.
         # The console has its own supervisor, so that its calls to Ray never delay that of the other processes.
@@ -173,11 +172,6 @@ class Broker(BrokerActor):
         return record.incarnation if record else None
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
-        # A cluster that has never had a consumer group runs no group coordinators.
-        if not self._needs_group_coordinator and self.options.broker_id in state.group_brokers():
-            self._needs_group_coordinator = True
-            # The first consumer is waiting, so the start does not wait for the supervisor's next check.
-            self.spawn(self._try_start("the group coordinator", self._start_groups))
         options = self.options
         # In a new cluster, the console waits for the replica actors, so that it does not delay their start.
         self._needs_console = (
@@ -190,8 +184,7 @@ class Broker(BrokerActor):
         options = self.options
         slots = range(options.pool_size)
         processes = [Supervised(options.replica_lock(slot), partial(self._start_replica, slot)) for slot in slots]
-        if self._needs_group_coordinator:
-            processes.append(Supervised(options.groups_lock, self._start_groups))
+        processes.append(Supervised(options.groups_lock, self._start_groups))
         try:
             processes += [Supervised(lock) for lock in Path(options.data_dir).glob("coordinator-*/lock")]
         except OSError as error:

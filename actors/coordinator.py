@@ -676,7 +676,6 @@ class Coordinator(Actor[CoordinatorOptions]):
                     missing[replica_name(name, broker_id, slot)] = "has not registered"
                 elif not controller.is_ready(actor):
                     missing[replica_name(name, broker_id, slot)] = "is opening its partitions"
-        for broker_id in sorted(running & state.group_brokers()):
             group_actor = state.group_actors.get(broker_id)
             if group_actor is None or not controller.has_session(group_actor.incarnation):
                 missing[group_coordinator_name(name, broker_id)] = "has not registered"

@@ -9,11 +9,12 @@ import asyncio
 import inspect
 import logging
 import math
+import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
@@ -58,6 +59,7 @@ from rayqueue.client.consumer.core import (
     parse_times,
 )
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
@@ -84,6 +86,8 @@ _MAX_INLINE_ROWS = 100
 # A task that produces without ever waiting yields to the loop after this many calls.
 _CALLS_PER_YIELD = 1000
 
+# The event loop references a task only weakly.
+_closing_tasks: set[asyncio.Task[None]] = set()
 _enclosing_callbacks: ContextVar[tuple[asyncio.Future[None], ...]] = ContextVar("rebalance callbacks", default=())
 
 
@@ -285,6 +289,7 @@ class Consumer:
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
+        self._recipient = None if self._config.group_id is None else Recipient()
         self._running_callbacks: list[asyncio.Future[None]] = []  # Each future completes when its callback has ended.
         self._closed: asyncio.Future[None] | None = None
         self._driver = driver = AsyncioDriver(self._config)
@@ -329,6 +334,7 @@ class Consumer:
 
     async def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group."""
+        self._rewind_after_failure()
         try:
             await self._driver.run(self._core.revoke_all())
             await self._run_callbacks(nested=True)
@@ -348,6 +354,7 @@ class Consumer:
         await self._driver.run(self._core.check_assignable(wanted))
         if self.subscription():
             await self.unsubscribe()
+        self._rewind_after_failure()
         await self._driver.run(self._core.assign(wanted))
 
     async def unassign(self, partitions: Iterable[PartitionLike] | PartitionLike | None = None) -> None:
@@ -355,6 +362,7 @@ class Consumer:
         if partitions is None:
             await self.unsubscribe()
         else:
+            self._rewind_after_failure()
             await self._run(self._core.unassign, topic_partitions(partitions))
 
     def assignment(self) -> list[TopicPartition]:
@@ -364,15 +372,18 @@ class Consumer:
 
     # Reading
 
+    @notes_caller
     async def poll(self, timeout: float | None = 1.0) -> Message | None:
         """Returns the next record, or `None` after `timeout` seconds. See `rayqueue.Consumer.poll`."""
         return await self._read(self._core.fetcher.take_message, timeout)
 
+    @notes_caller
     async def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available. See `rayqueue.Consumer.consume`."""
         count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
         return await self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
 
+    @notes_caller
     async def consume_arrow(
         self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
@@ -409,6 +420,8 @@ class Consumer:
         """Waits for a result of `take`. Returns None after the timeout, after `close` or at the end of an iteration."""
         core, driver, task = self._core, self._driver, asyncio.current_task()
         scheduler, fetcher, membership = driver.scheduler, core.fetcher, core.membership
+        recipient = self._recipient
+        caller = None if recipient is None else recipient.begin_read()
         driver.bind()
         core.check_open()
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
@@ -420,6 +433,9 @@ class Consumer:
         outer_task = self._reading_task
         if outer_task not in (None, task):
             raise RayQueueError("Another task is reading from this consumer. Create one consumer for each task.")
+        if recipient is not None and recipient.is_processing:
+            self._rewind_after_failure()
+            recipient.is_processing = False
         core.subscriptions.returned = {}
         try:
             self._reading_task = task
@@ -436,7 +452,11 @@ class Consumer:
                     result = None if core.closing else take()
                     scheduler.busy = False
                 if result is not None:
-                    return result if convert is None else await asyncio.to_thread(convert, result)
+                    if convert is not None:
+                        result = await asyncio.to_thread(convert, result)
+                    if recipient is not None and caller is not None:
+                        recipient.received(caller)
+                    return result
                 if bounded and core.all_partitions_at_end() and await driver.run(core.iteration_finished()):
                     return None
                 if (remaining := deadline - time.monotonic()) <= 0:
@@ -455,6 +475,13 @@ class Consumer:
             self._reading_task = outer_task
             if membership is not None:
                 membership.polling = False
+
+    def _rewind_after_failure(self) -> None:
+        """Moves the positions back to the latest result if the task that received it was cancelled or has failed."""
+        if self._recipient is not None and self._recipient.has_failed():
+            self._recipient.is_processing = False
+            with self._driver.lock:
+                self._core.rewind_unprocessed()
 
     async def _run_callbacks(self, nested: bool) -> None:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
@@ -542,6 +569,8 @@ class Consumer:
         """
         given = parse_offsets(message, offsets)
         loop = self._driver.bind()
+        if given is None:
+            self._rewind_after_failure()
         with self._driver.lock:
             commit = self._core.prepare_commit(given)
         if not asynchronous:
@@ -571,6 +600,7 @@ class Consumer:
     async def close(self, timeout: float | None = None, commit: bool = True) -> None:
         """Runs `on_revoke`, commits, leaves the group and disconnects. See `rayqueue.Consumer.close`.
 
+        The latest records are not committed if the task that received them was cancelled or has raised an exception.
         If you cancel the call, the consumer continues to close in the background.
         """
         seconds, core, driver = timeout_seconds(timeout), self._core, self._driver
@@ -583,7 +613,9 @@ class Consumer:
         closed = self._closed = driver.bind().create_future()
         core.begin_close()
         if self._reading_task is not None:  # That call may be converting a result that is not processed yet.
-            driver.submit(core.rewind_unprocessed())
+            with driver.lock:
+                core.rewind_unprocessed()
+        self._rewind_after_failure()
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             if self._running_callbacks and not self._is_in_callback():  # The callback may still have to commit.
@@ -606,8 +638,9 @@ class Consumer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None:
-            self._driver.submit(self._core.rewind_unprocessed())
+        if kind is not None and not (self._driver.forked or self._core.closing):
+            with self._driver.lock:
+                self._core.rewind_unprocessed()
         await self.close()
 
     def __repr__(self) -> str:
@@ -627,9 +660,11 @@ class _Iteration(AsyncIterator[T]):
         self._take = take
         self._stop_at = stop_at
         self._convert = convert
+        self._recipient = consumer._recipient
         self._token = object()
         self._started = self._finished = False
 
+    @notes_caller
     async def __anext__(self) -> T:
         consumer, bounded = self._consumer, self._stop_at is not None
         if not self._started:
@@ -734,7 +769,8 @@ class Producer(BaseProducer[AsyncioDriver]):
         of this method. See `rayqueue.Producer.produce`.
         """
         # `_call` binds the loop for each new batch. Looking up the running loop for each record would be too slow.
-        if (loop := self._driver.loop) is None or not loop.is_running():
+        driver = self._driver
+        if (loop := driver.loop) is None or not loop.is_running() or driver.thread_id != threading.get_ident():
             self._bind()
         self._calls_until_yield -= 1 if type(value) is bytes else 10  # Validating or serializing a value takes longer.
         call = None
@@ -786,7 +822,11 @@ class Producer(BaseProducer[AsyncioDriver]):
                     batch.partition()
                 else:
                     await asyncio.to_thread(batch.partition)
-                await self._resume(partial(core.append, batch), deadline if batch is batches[0] else None)
+                if batch is batches[0]:
+                    await self._resume(partial(core.append, batch), deadline)
+                else:
+                    with core.failing_in_future(batch):
+                        await self._resume(partial(core.append, batch), None)
         return AsyncBatchFuture(topic, batches)
 
     @asynccontextmanager
@@ -834,16 +874,30 @@ class Producer(BaseProducer[AsyncioDriver]):
     async def close(self, timeout: float | None = None) -> int:
         """Flushes and closes the producer, and returns the number of undelivered records.
 
-        Cancelling the call has the effect of an expired timeout. See `rayqueue.Producer.close`.
+        If you cancel the call, the producer continues to deliver its records in the background for up to three
+        seconds. See `rayqueue.Producer.close`.
         """
         seconds = timeout_seconds(timeout)
         self._core.reject_new_records()
         self._finalizer.detach()
         try:
-            return await self._finish(self._core.close, seconds)
+            await self._finish(self._core.flush, seconds)
+            return await self._finish(self._core.close, 0)
         except asyncio.CancelledError:
-            self._driver.close()
+            task = asyncio.create_task(self._close_in_background())
+            _closing_tasks.add(task)
+            task.add_done_callback(_closing_tasks.discard)
             raise
+
+    async def _close_in_background(self) -> None:
+        """Closes the producer within a few seconds. It ignores the cancellation at the end of `asyncio.run`."""
+        if self._driver.scheduler.stopped:
+            return
+        closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._driver.start(self._core.close(INTERRUPTED_FLUSH_S), lambda _: resolve(closed))
+        while not (closed.done() or self._driver.scheduler.stopped):
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([closed], timeout=INTERRUPTED_FLUSH_S)
 
     async def _finish(self, method: Callable[[float | None], Operation[int]], timeout: float | None) -> int:
         if self._driver.forked or self._driver.scheduler.stopped:

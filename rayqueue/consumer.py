@@ -713,7 +713,7 @@ class Consumer:
         try:
             self._closing_thread = threading.get_ident()
             if self._reading_thread is not None:  # That call may have taken records that it will never return.
-                driver.submit(core.rewind_unprocessed())
+                driver.submit(core.discard_latest_result())
             while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)
             driver.run(core.revoke_all())
@@ -731,7 +731,7 @@ class Consumer:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if kind is not None:
-            self._driver.submit(self._core.rewind_unprocessed())
+            self._driver.submit(self._core.discard_latest_result())
         self.close()
 
     def __repr__(self) -> str:

@@ -295,7 +295,11 @@ class ProducerFenced(RayQueueError):
 
 
 class DeliveryTimeout(RayQueueError, TimeoutError):
-    """No acknowledgement arrived within `delivery.timeout.ms`. The records may or may not have been written."""
+    """The records may or may not have been written. Any other delivery error means that they were not.
+
+    No acknowledgement arrived within `delivery.timeout.ms`, or the producer had to give up after an attempt whose
+    outcome is unknown. In the second case, `__cause__` is the error that ended the delivery.
+    """
 
     code = 1004
 
@@ -367,6 +371,12 @@ class ClientClosed(RayQueueError):
     """The client was closed before or during the call."""
 
     code = 1009
+
+
+class ClosedDuringDelivery(ClientClosed, DeliveryTimeout):
+    """The producer was closed while it waited for an acknowledgement. The records may or may not have been written."""
+
+    code = 1021
 
 
 class Wakeup(RayQueueError):

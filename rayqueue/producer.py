@@ -285,8 +285,12 @@ class Producer(BaseProducer[BlockingDriver]):
     def _append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
         for batch in batches:
             batch.partition()
-            # Once a part has been accepted, `BufferFull` would be misleading. The delivery timeout bounds the wait.
-            self._call(partial(self._core.append, batch), bounded=batch is batches[0])
+            if batch is batches[0]:
+                self._call(partial(self._core.append, batch))
+            else:
+                # Once a part has been accepted, `BufferFull` would be misleading. The delivery timeout bounds the wait.
+                with self._core.failing_in_future(batch):
+                    self._call(partial(self._core.append, batch), bounded=False)
         return BatchFuture(topic, batches)
 
     def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
@@ -335,7 +339,8 @@ class Producer(BaseProducer[BlockingDriver]):
             timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.
 
         Returns:
-            The number of records that were not delivered within the timeout. Their futures fail with `ClientClosed`.
+            The number of records that were not delivered within the timeout. Their futures fail with `ClientClosed`,
+                which is also a `DeliveryTimeout` if the record may have been written.
         """
         seconds = timeout_seconds(timeout)
         self._core.reject_new_records()

@@ -370,10 +370,11 @@ def start_coordinator(options: CoordinatorOptions, nodes: list[NodeReport]) -> A
 
 
 def start_broker(options: BrokerOptions) -> None:
-    """Starts a broker and its replica actors. The broker would start them too, but one process start later."""
+    """Starts a broker, its replica actors and its group coordinator. The broker would start those too, but later."""
     _start(Broker, broker_name(options.name, options.broker_id), options)
     for slot in range(options.pool_size):
         start_replica(options, slot)
+    start_group_coordinator(options)
 
 
 def start_replica(options: BrokerOptions, number: int) -> None:

@@ -34,8 +34,8 @@ def _cpu_seconds(processes: Processes) -> float:
     return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
 
 
-def _start_group_coordinator(system: RayqueueSystem, topic: str) -> None:
-    """Joins and leaves a consumer group, because the group coordinator starts on first use."""
+def _use_group_coordinator(system: RayqueueSystem, topic: str) -> None:
+    """Joins and leaves a consumer group, so that the group coordinator has loaded its shards."""
     with rayqueue.Consumer(topic, group_id="idle", **system.connection) as consumer:
         wait_until(lambda: consumer.poll(0.1) is None and bool(consumer.assignment()), "the consumer to join its group")
 
@@ -44,7 +44,7 @@ def run(session: Session) -> dict[Metric, Figure]:
     session.stop_clusters()
     system = session.rayqueue(brokers=1)
     with system.topic() as topic:
-        _start_group_coordinator(system, topic)
+        _use_group_coordinator(system, topic)
         system.wait_until_in_sync(topic)
     processes = system.processes()
 

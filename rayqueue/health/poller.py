@@ -39,7 +39,6 @@ def expected_processes(state: ClusterState) -> list[Process]:
     for number, coordinator in sorted(state.coordinators.items()):
         if number not in state.retiring:
             add(coordinator_name("", number), "coordinator", number, -1, coordinator.node_id, coordinator)
-    group_brokers = state.group_brokers()
     for broker in state.brokers_in_use():
         number, node_id = broker.broker_id, broker.node_id
         add(broker_name("", number), "broker", number, -1, node_id, broker)
@@ -52,8 +51,7 @@ def expected_processes(state: ClusterState) -> list[Process]:
                 node_id,
                 state.replica_actors.get((number, slot)),
             )
-        if number in group_brokers:
-            add(group_coordinator_name("", number), "groups", number, -1, node_id, state.group_actors.get(number))
+        add(group_coordinator_name("", number), "groups", number, -1, node_id, state.group_actors.get(number))
     return processes
 
 

@@ -85,12 +85,14 @@ class ProduceResult(msgspec.Struct, array_like=True, gc=False):
     Attributes:
         base_offset: The offset of the first record, or -1 after an error.
         timestamp: The append time if the topic uses `LogAppendTime`, or -1.
+        appended: Whether the error occurred after the leader had appended the batch, which may still be committed.
     """
 
     base_offset: int
     timestamp: int
     error: int = 0
     message: str = ""
+    appended: bool = False
 
 
 class ProduceResponse(msgspec.Struct, array_like=True, gc=False):

@@ -468,6 +468,10 @@ class InProcessCluster:
         _poll(lambda: expected <= set(self._replicas), timeout_s, "The replica actors did not start")
         for key in expected:
             _wait_until_ready(self._replicas[key], timeout_s)
+        with_groups = {number for number in self._brokers if (number, GROUP_COORDINATOR_SLOT) not in self._stopped}
+        _poll(lambda: with_groups <= set(self._groups), timeout_s, "The group coordinators did not start")
+        for broker_id in with_groups:
+            _wait_until_ready(self._groups[broker_id], timeout_s)
 
     def _all_coordinators_vote(self) -> bool:
         return all(

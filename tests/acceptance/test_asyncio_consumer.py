@@ -241,3 +241,57 @@ async def test_iteration_continues_after_a_step_has_timed_out(env: Env):
             await asyncio.wait_for(anext(messages), 0.05)
         await asyncio.to_thread(env.fill, topic, 1)
         assert numbers([await anext(messages)]) == [0]
+
+
+async def _read_with_consume(consumer: aio.Consumer) -> None:
+    while not await consumer.consume(10):
+        pass
+
+
+async def _read_with_wait_for(consumer: aio.Consumer) -> None:
+    await asyncio.wait_for(consumer.poll(None), TIMEOUT)
+
+
+async def _read_with_iteration(consumer: aio.Consumer) -> None:
+    await asyncio.gather(anext(consumer.iter_batches()))
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "cancelled without waiting", "failed", "finished"])
+@pytest.mark.parametrize("read", [_read_with_consume, _read_with_wait_for, _read_with_iteration])
+@on_event_loop
+async def test_records_of_a_cancelled_or_failed_task_are_not_committed(env: Env, group, read, ending):
+    topic, received = env.topic(), asyncio.Event()
+    env.fill(topic, 10)
+
+    async def work(consumer: aio.Consumer) -> None:
+        await read(consumer)
+        received.set()
+        if ending == "failed":
+            raise ValueError("The database is down.")
+        if ending != "finished":
+            await asyncio.Event().wait()
+
+    async with aio.Consumer(topic, bootstrap_servers=env.servers, group_id=group, auto_offset_reset="earliest") as one:
+        task = asyncio.create_task(work(one))
+        await received.wait()
+        task.cancel()
+        if ending != "cancelled without waiting":
+            await asyncio.wait([task])
+    (offset,) = env.admin.describe_group(group).offsets
+    assert bool(offset.committed) == (ending == "finished")
+
+
+@on_event_loop
+async def test_successor_of_a_failed_task_receives_its_records(env: Env, group):
+    topic = env.topic()
+    env.fill(topic, 3)
+
+    async def work(consumer: aio.Consumer) -> None:
+        async for message in consumer:
+            if message.offset == 1:
+                raise ValueError("The database is down.")
+
+    async with aio.Consumer(topic, bootstrap_servers=env.servers, group_id=group, auto_offset_reset="earliest") as one:
+        with pytest.raises(ValueError):
+            await asyncio.create_task(work(one))
+        assert [(await one.poll(TIMEOUT)).offset for _ in range(2)] == [1, 2]

@@ -141,6 +141,66 @@ async def test_timeouts_and_a_cancelled_close_give_every_record_an_outcome(singl
 
 
 @on_event_loop
+async def test_futures_work_with_asyncio_wait(env: Env):
+    topic, called = env.topic(), []
+    async with producer_for(env, **LINGER) as producer:
+        futures = {await producer.produce(topic, b"%d" % number) for number in range(3)}
+        assert await asyncio.wait(futures, timeout=0.01) == (set(), futures)
+        future = next(iter(futures))
+        for _ in range(2):
+            future.add_done_callback(called.append)
+        assert future.remove_done_callback(called.append) == 2
+        futures.add(await producer.produce_batch(topic, [{"value": b"3"}]))
+        flush = asyncio.create_task(producer.flush())
+        assert await asyncio.wait(futures, return_when=asyncio.FIRST_EXCEPTION) == (futures, set())
+        assert (await flush, called) == (0, [])
+
+
+def test_repeated_cancellation_drops_no_accepted_record(env: Env):
+    """AnyIO cancels every `await` in a cancelled scope. The loop also ends right after the task."""
+    topic = env.topic()
+
+    def cancel_repeatedly(task: asyncio.Task) -> None:
+        if task.cancel():
+            task.get_loop().call_soon(cancel_repeatedly, task)
+
+    async def write() -> None:
+        async with producer_for(env, **LINGER) as producer:
+            for number in range(100):
+                await producer.produce(topic, b"%d" % number)
+            cancel_repeatedly(asyncio.current_task())
+            await asyncio.Event().wait()
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(write())
+    assert env.read_numbers(topic) == list(range(100))
+
+
+@on_event_loop
+async def test_call_from_another_event_loop_writes_nothing(env: Env):
+    topic = env.topic()
+    async with producer_for(env, **LINGER) as producer:
+        await producer.produce(topic, b"0")
+        with pytest.raises(errors.RayQueueError):
+            await asyncio.to_thread(asyncio.run, producer.send_and_wait(topic, b"1"))
+    assert env.read_numbers(topic) == [0]
+
+
+@on_event_loop
+async def test_table_that_was_accepted_in_part_fails_in_its_future(single: Env):
+    topic, producer = single.topic(), producer_for(single, buffer_memory=2000)
+    await producer.send_and_wait(topic, b"v")
+    with single.cluster.cut_client_link(0):
+        call = asyncio.create_task(producer.produce_batch(topic, pa.table({"value": [bytes(300)] * 30})))
+        while not producer.metrics()["waiting-threads"]:
+            await asyncio.sleep(0.001)
+        await producer.close(0)
+        with pytest.raises(errors.ClientClosed):
+            (await call).result()
+    assert call.exception() is None
+
+
+@on_event_loop
 async def test_garbage_collected_producer_warns_and_delivers(env: Env):
     topic, producer = env.topic(), producer_for(env, **LINGER)
     future = await producer.produce(topic, b"v")

@@ -210,3 +210,13 @@ def test_group_resumes_from_a_compacted_offsets_topic(start_cluster, group):
     assert member.consumer.committed((topic, 0)) == 200
     member.consumer.commit()
     assert member.events == [("assign", [0])]
+
+
+def test_commit_without_enough_replicas_raises_a_documented_error(replicated: Env, group):
+    topic = replicated.topic()
+    consumer = replicated.consumer(group_id=group, enable_auto_commit=False, request_timeout_ms=1500)
+    consumer.commit(offsets={(topic, 0): 0})
+    for broker in {0, 1, 2} - {replicated.admin.describe_group(group).coordinator}:
+        replicated.cluster.stop_replica(broker)
+    with pytest.raises((errors.GroupCoordinatorNotAvailable, errors.RequestTimeout)):
+        consumer.commit(offsets={(topic, 0): 1})

@@ -245,3 +245,17 @@ for number in range(2000):
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=TIMEOUT)
     assert numbers(take(env.consumer(topic), 2000)) == list(range(2000))
+
+
+def test_only_a_delivery_timeout_leaves_the_outcome_unknown(replicated: Env):
+    topic = replicated.topic(config={"min.insync.replicas": 3})
+    follower = replicated.followers(topic)[0]
+    producer = replicated.producer(retries=0, enable_idempotence=False)
+    producer.produce(topic, b"0").result(TIMEOUT)
+    with replicated.cluster.hanging_disk(follower):
+        # The leader appends the record, and rejects it when the follower has left the ISR.
+        assert isinstance(producer.produce(topic, b"1").exception(TIMEOUT), errors.DeliveryTimeout)
+        assert type(producer.produce(topic, b"2").exception(TIMEOUT)) is errors.NotEnoughReplicas
+    replicated.wait_for_isr(topic)
+    replicated.fill(topic, 1, start=3)
+    assert replicated.read_numbers(topic) == [0, 1, 3]

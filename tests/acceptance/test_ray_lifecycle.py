@@ -57,10 +57,8 @@ def assert_not_running(name: str) -> None:
         rayqueue.status(name)
 
 
-def test_status_describes_every_process_and_topic(env: Env, cluster, data_dir, group):
+def test_status_describes_every_process_and_topic(env: Env, cluster, data_dir):
     topic = env.topic(4)
-    # The first group starts the group coordinator.
-    env.consumer(group_id=group, **PATIENT).commit(offsets={(topic, 0): 0})
     status = wait_until_healthy(cluster)
     assert (status.problems, status.needs_token, cluster.token) == ([], False, None)
     assert sorted(process.role for process in status.processes) == sorted(ACTOR_CLASSES)

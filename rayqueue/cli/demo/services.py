@@ -7,6 +7,7 @@ None of the services contains code to handle a broker failure, because the clien
 from __future__ import annotations
 
 import json
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -87,7 +88,17 @@ def process_flights(client: Settings, name: str, stop: threading.Event) -> None:
             if flights.num_rows:
                 columns = [pa.repeat(name, flights.num_rows), flights["partition"], flights["offset"]]
                 producer.produce_batch("processed", pa.table(columns, schema=PROCESSED_SCHEMA)).result()
-                consumer.commit()
+                commit_progress(consumer)
+
+
+def commit_progress(consumer: rayqueue.Consumer) -> None:
+    """Commits the positions. If the group has no coordinator for a while, the next commit includes these records."""
+    try:
+        consumer.commit()
+    except rayqueue.RayQueueError as error:
+        if not error.retriable:
+            raise
+        logging.getLogger(__name__).warning("Failed to commit the progress: %s", error)
 
 
 def read_tables(client: Settings, topic: str, count: int) -> Iterator[pa.Table]:

@@ -563,8 +563,15 @@ class ConsumerCore:
         self.fetcher.recover()
         self._request_attention()
 
-    async def rewind_unprocessed(self) -> None:
-        """Moves the positions back to the records of the latest result that the application has not committed."""
+    async def discard_latest_result(self) -> None:
+        """Runs `rewind_unprocessed` as an operation."""
+        self.rewind_unprocessed()
+
+    def rewind_unprocessed(self) -> None:
+        """Moves the positions back to the records of the latest result that the application has not committed.
+
+        The caller must run on the scheduler, or on the same event loop with the lock.
+        """
         for state in self.subscriptions.returned:
             offset = self.subscriptions.processed_offset(state)
             if self.subscriptions.is_assigned(state) and offset is not None and offset != state.position:
@@ -985,7 +992,7 @@ class ConsumerCore:
     async def close_abandoned(self) -> None:
         """Closes a consumer that was garbage collected or is still open at exit. Its latest result is not committed."""
         self.begin_close()
-        await self.rewind_unprocessed()
+        self.rewind_unprocessed()
         await self.close(ABANDONED_CLOSE_TIMEOUT_S, commit=True)
 
 

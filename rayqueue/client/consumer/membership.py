@@ -49,6 +49,7 @@ from rayqueue.client.network.scheduler import Future, Task, Timer
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
+    BrokerNotAvailable,
     ConfigError,
     FencedInstance,
     GroupCoordinatorNotAvailable,
@@ -158,9 +159,13 @@ class GroupCoordinatorClient:
             try:
                 return await network.call(_endpoint(address), api, request, ATTEMPT_TIMEOUT_S)
             except RayQueueError as error:
-                if error.retriable:
-                    self.mark_failed(address)
-                raise
+                if not error.retriable:
+                    raise
+                self.mark_failed(address)
+                if isinstance(error, (BrokerNotAvailable, RequestTimeout)):
+                    raise
+                # For the caller, all reasons why the coordinator cannot serve the group at the moment are the same.
+                raise GroupCoordinatorNotAvailable(str(error)) from error
 
         return await network.retry(attempt)
 

@@ -803,6 +803,7 @@ class AsyncioDriver(Driver):
 
     def __init__(self, config: CommonConfig) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.thread_id = 0  # The thread on which the loop ran at the last `bind`.
         self._scheduled = False
         super().__init__(config)
         self._waiter: asyncio.Future[None] | None = None
@@ -828,6 +829,7 @@ class AsyncioDriver(Driver):
             for transport, events in watched.items():
                 self.watch(transport, events)
             self._wake()
+        self.thread_id = threading.get_ident()
         return loop
 
     async def run(self, operation: Operation[T], timeout: float | None = None) -> T:

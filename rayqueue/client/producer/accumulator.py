@@ -393,6 +393,11 @@ class TopicBatch:
         piece = slices[self._locations[0][row]]
         return (piece, int(self._locations[1][row])) if piece.batch is None else None
 
+    def reject(self, error: RayQueueError) -> None:
+        """Fails all records of a batch that the accumulator has not accepted."""
+        self.slices = [BatchSlice(None, -1, range(self.count), None, 0, error=error)]
+        self.completed = self.count
+
     def is_done(self, row: int) -> bool:
         """Returns whether a record, or `ALL_ROWS`, has an outcome."""
         return self.completed == self.count or (row != ALL_ROWS and self.outcome(row) is not None)
@@ -650,7 +655,7 @@ class RecordAccumulator:
                 queue.slices.remove(piece)
                 self.complete([piece], -1, -1, error)
             else:
-                self.complete(encoded.slices, -1, -1, error)
+                self.complete(encoded.slices, -1, -1, encoded.final_error(error))
                 queue.sequence.fail(encoded)
                 self.ready[queue] = None
 

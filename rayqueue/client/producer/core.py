@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from functools import partial
 from time import time_ns
@@ -222,6 +222,17 @@ class ProducerCore:
             raise WouldBlock(partial(self._wait_for_memory, batch.size), partial(self.append, batch, result))
         return result
 
+    @contextmanager
+    def failing_in_future(self, batch: TopicBatch) -> Iterator[None]:
+        """Makes an error of the block the outcome of a batch that the block has failed to append.
+
+        A call must not raise an error after it has accepted an earlier part of its table, which may still be written.
+        """
+        try:
+            yield
+        except RayQueueError as error:
+            batch.reject(error)
+
     async def _wait_for_memory(self, size: int, timeout: float | None) -> None:
         accumulator = self.accumulator
         waiter: Future[None] = Future()
@@ -405,12 +416,7 @@ class ProducerCore:
         if undelivered:
             self._aborted_records += undelivered
             log.warning("Closed a producer with %d undelivered records", undelivered)
-            self.sender.abort(
-                ClientClosed(
-                    "The producer was closed before the acknowledgement arrived. The record may or may not have been "
-                    "written."
-                )
-            )
+            self.sender.abort(ClientClosed("The producer was closed before the record was acknowledged."))
 
     def _watch_scheduler(self) -> None:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""

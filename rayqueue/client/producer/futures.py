@@ -22,7 +22,7 @@ from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
 from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, CallbackExecutor, TopicBatch
 from rayqueue.client.producer.sender import explain_delay
-from rayqueue.errors import RayQueueError, RequestTimeout
+from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
 from rayqueue.types import RecordMetadata
 
 
@@ -74,6 +74,36 @@ def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
         batch.waiters.pop(wake, None)
 
 
+class _DoneCallback:
+    """The waiter for a function of `add_done_callback`. An equal object finds it again in `TopicBatch.waiters`.
+
+    Attributes:
+        repetition: The number of earlier waiters for the same future and function.
+    """
+
+    __slots__ = ("_callbacks", "_function", "_future", "repetition")
+
+    def __init__(self, future: _DeliveryFuture, function: Callable[[Any], Any], callbacks: CallbackExecutor) -> None:
+        self.repetition = 0
+        self._future = future
+        self._function = function
+        self._callbacks = callbacks
+
+    def __call__(self) -> None:
+        self._callbacks.submit(partial(self._future.add_done_callback, self._function))
+
+    def __hash__(self) -> int:
+        return id(self._future)
+
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, _DoneCallback)
+            and self._future is other._future
+            and self.repetition == other.repetition
+            and self._function == other._function
+        )
+
+
 class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
     """The behavior that all producer futures share."""
 
@@ -96,12 +126,33 @@ class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
             callbacks = batch.context.callbacks
             if not callbacks.started:
                 callbacks.start()
-            wake = partial(callbacks.submit, partial(self.add_done_callback, function))
+            wake = _DoneCallback(self, function, callbacks)
+            while wake in batch.waiters:
+                wake.repetition += 1
             batch.waiters[wake] = row
             # If the outcome arrived meanwhile, the side that removes the waiter is responsible for the callback.
             if not batch.is_done(row) or batch.waiters.pop(wake, None) is None:
                 return
         function(self)
+
+    def remove_done_callback(self, function: Callable[[Any], Any]) -> int:
+        """Removes a function that `add_done_callback` has added and that is not due yet. Returns how often it was."""
+        incomplete = self._first_incomplete()
+        if incomplete is None:
+            return 0
+        batch = incomplete[0]
+        wake = _DoneCallback(self, function, batch.context.callbacks)
+        while batch.waiters.pop(wake, None) is not None:
+            wake.repetition += 1
+        return wake.repetition
+
+    def cancel(self) -> bool:
+        """Returns False, because a record that the producer has accepted cannot be withdrawn."""
+        return False
+
+    def cancelled(self) -> bool:
+        """Returns False. See `cancel`."""
+        return False
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A future cannot be pickled. Pass its result() instead.")
@@ -132,9 +183,9 @@ class RecordFuture(_DeliveryFuture, frozen=True):
             timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
 
         Raises:
-            DeliveryTimeout: No acknowledgement arrived within `delivery.timeout.ms`. The record may have been written.
+            DeliveryTimeout: No acknowledgement arrived in time or within `retries`. The record may have been written.
             RequestTimeout: `timeout` expired. The producer keeps trying to deliver the record.
-            RayQueueError: The leader rejected the record. The subclass gives the reason.
+            RayQueueError: The record was not written. The subclass gives the reason.
         """
         piece, position = self._outcome(timeout)
         if piece.error is not None:
@@ -202,9 +253,10 @@ class BatchFuture(_DeliveryFuture, frozen=True):
         while (incomplete := self._first_incomplete()) is not None:
             _wait(*incomplete, timeout, started)
         slices = self._slices()
-        cause = next((piece.error for piece in slices if piece.error is not None), None)
-        if cause is None:
+        errors = [piece.error for piece in slices if piece.error is not None]
+        if not errors:
             return None
+        cause = next((error for error in errors if isinstance(error, DeliveryTimeout)), errors[0])
         written = sum(len(piece.rows) for piece in slices if piece.error is None)
         total = sum(batch.count for batch in self._batches)
         error = type(cause)(f"{cause} ({written} of the {total} records of this call were written)")

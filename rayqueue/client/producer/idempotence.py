@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from rayqueue.errors import ClientClosed, ClosedDuringDelivery, DeliveryTimeout, RayQueueError
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
 
 MAX_EPOCH = (1 << 15) - 1
@@ -50,6 +51,7 @@ class ProducerBatch(msgspec.Struct, eq=False):
         sequence: The sequence number of the first record, or `NO_SEQUENCE`.
         request: The request in which the batch is in flight, or None. Responses to other requests are ignored.
         retries: The number of attempts that have failed with a retriable error.
+        open_attempts: The number of attempts that the leader has not definitely rejected.
     """
 
     slices: list[Any]
@@ -64,6 +66,16 @@ class ProducerBatch(msgspec.Struct, eq=False):
     sequence: int = NO_SEQUENCE
     request: object = None
     retries: int = 0
+    open_attempts: int = 0
+
+    def final_error(self, error: RayQueueError) -> RayQueueError:
+        """Returns the outcome for an error that ends the delivery. It is a timeout if the log may have the batch."""
+        if not self.open_attempts or isinstance(error, DeliveryTimeout):
+            return error
+        kind = ClosedDuringDelivery if isinstance(error, ClientClosed) else DeliveryTimeout
+        unknown = kind(f"The records may or may not have been written. {type(error).__name__}: {error}")
+        unknown.__cause__ = error
+        return unknown
 
 
 class SequenceState:

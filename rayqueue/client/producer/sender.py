@@ -199,6 +199,9 @@ class Sender:
             topic.error, topic.open_batch = error, None
             del self.topics[topic.name]
             self._metadata.track(self.topics)
+        for queue in topic.queues:
+            for encoded in queue.sequence.batches:
+                encoded.open_attempts = 0  # Whatever was written has been deleted with the topic.
         for batch in list(self._accumulator.incomplete):
             if batch.topic is topic and (not compatible or batch.created < topic.last_seen):
                 self._fail(batch, error)
@@ -481,6 +484,7 @@ class Sender:
                 batch.crc,
             )
             headers.append(header)
+            batch.open_attempts += 1
             counters.batches += 1
             counters.records += batch.record_count
             counters.bytes += len(batch.message)
@@ -532,8 +536,12 @@ class Sender:
             if batch.request is not request:
                 continue  # The batch has expired, or was sent to a new leader.
             if isinstance(response, RayQueueError):
+                if not (connection.closed or isinstance(response, RequestTimeout)):
+                    batch.open_attempts -= 1
                 self._on_error(queue, batch, response, connection.closed)
             elif (result := response.results[number]).error:
+                if not result.appended:
+                    batch.open_attempts -= 1
                 self._on_error(queue, batch, from_code(result.error, result.message), False)
             else:
                 accumulator.complete(batch.slices, result.base_offset, result.timestamp, None)
@@ -566,7 +574,7 @@ class Sender:
             self._back_off(queue, error, self._scheduler.now())
             self.request_run()
             return
-        self._accumulator.complete(batch.slices, -1, -1, error)
+        self._accumulator.complete(batch.slices, -1, -1, batch.final_error(error))
         state.fail(batch, fenced=isinstance(error, ProducerFenced))
         if self._identity is not None:
             self.abort(error)

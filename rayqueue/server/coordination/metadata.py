@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
@@ -830,11 +829,6 @@ class ClusterState:
             for broker_id, broker in sorted(self.brokers.items())
             if self.replica_counts[broker_id] or not (broker_id in self.fenced_brokers or broker_id in self.drains)
         ]
-
-    def group_brokers(self) -> set[int]:
-        """Returns the brokers that need a group coordinator because they have a replica of the offsets topic."""
-        topic = self.topics.get(GROUPS_TOPIC)
-        return {broker_id for partition in topic.partitions for broker_id in partition.replicas} if topic else set()
 
     def console_broker(self) -> int | None:
         """Returns the broker whose node runs the console.

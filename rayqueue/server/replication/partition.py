@@ -152,9 +152,9 @@ class DelayedProduce:
         if not self.remaining:
             self.on_complete()
 
-    def fail(self, index: int, error: RayQueueError) -> None:
-        """Records that the batch at `index` has failed."""
-        self.results[index] = ProduceResult(-1, -1, error.code, str(error))
+    def fail(self, index: int, error: RayQueueError, appended: bool = False) -> None:
+        """Records that the batch at `index` has failed. `appended` means that it may still be committed."""
+        self.results[index] = ProduceResult(-1, -1, error.code, str(error), appended)
         self.has_errors = True
         self.complete()
 
@@ -506,13 +506,18 @@ class Partition:
         if self.recent_batches:
             self._context.defer(self._context.cleanups, self._after_sends)
 
-    def _fail_acks(self, error: RayQueueError, should_fail: Callable[[int, DelayedProduce], bool]) -> None:
-        """Fails the waiting batches for whose end offset and request `should_fail` returns True."""
+    def _fail_acks(
+        self, error: RayQueueError, should_fail: Callable[[int, DelayedProduce], bool], appended: bool = True
+    ) -> None:
+        """Fails the waiting batches for whose end offset and request `should_fail` returns True.
+
+        `appended` is whether those batches are in the log, so that they may still be committed.
+        """
         for queue in (self._awaiting_commit, self._awaiting_flush):
             for _ in range(len(queue)):
                 end_offset, request, index = ack = queue.popleft()
                 if should_fail(end_offset, request):
-                    request.fail(index, error)
+                    request.fail(index, error, appended)
                 else:
                     queue.append(ack)
 
@@ -524,7 +529,7 @@ class Partition:
         # The disk is full. The batches were not sent to any subscriber, so their offsets can be assigned again.
         self._cannot_write()
         response = NotLeaderOrFollower(str(error)) if self._resigned_epoch == self.leader_epoch else error
-        self._fail_acks(response, lambda end_offset, _: end_offset > log.end_offset)
+        self._fail_acks(response, lambda end_offset, _: end_offset > log.end_offset, appended=False)
         if self.leader is not None:
             self._advance_as_leader(self.leader)
 

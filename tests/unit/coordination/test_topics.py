@@ -404,7 +404,6 @@ def test_offsets_topic_is_created_once_with_its_own_settings() -> None:
     assert errors(cluster.change(CreateGroupsTopic())) == [OK]
     topic, end = cluster.state.topics[GROUPS_TOPIC], len(cluster.log)
     assert (len(topic.partitions), topic.replication_factor) == (4, 3)
-    assert cluster.state.group_brokers() == {0, 1, 2}
     configs = cluster.state.configs(topic)
     assert (configs["retention.ms"], configs["max.message.bytes"]) == ("-1", "8388608")
     assert errors(cluster.change(CreateGroupsTopic())) == [OK] and len(cluster.log) == end
@@ -413,7 +412,6 @@ def test_offsets_topic_is_created_once_with_its_own_settings() -> None:
 def test_offsets_topic_needs_enough_brokers() -> None:
     cluster = Harness({"offsets.topic.replication.factor": 2})
     cluster.broker(0)
-    assert cluster.state.group_brokers() == set()
     assert errors(cluster.change(CreateGroupsTopic())) == [InvalidReplicationFactor.code]
     cluster.broker(1)
     assert errors(cluster.change(CreateGroupsTopic())) == [OK]
