@@ -224,7 +224,7 @@ def test_lossless_cast_is_accepted(value: Any, kind: pa.DataType, target: pa.Dat
 @given(data=st.data())
 def test_time_outside_the_range_of_python_survives_json(kind: pa.DataType, data: st.DataObject) -> None:
     largest = 2 ** (kind.bit_width - 1) - 1
-    # A time of day in the equivalent column is then also printed as a number.
+    # A time of day in the same column is then also printed as a number.
     both = pa.struct([("far", kind), ("clock", pa.time32("s"))])
     column = pa.array([{"far": data.draw(integers(-largest, largest) | st.just(3_000_000)), "clock": 1}], both)
     assert as_json(column, typed_log_schema(pa.schema([("x", both)]))).equals(column)
