@@ -14,19 +14,17 @@ import types
 import typing
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-import msgspec
 from msgspec import inspect
 
 from rayqueue import protocol
-from rayqueue.errors import ProtocolError
 from rayqueue.net import framing
 from rayqueue.protocol import replica
 from rayqueue.protocol.api import HANDSHAKE, MAX_SHORT_LIST, Api, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, load_schemas
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
 from rayqueue.server.kafka.server import MAX_REQUEST_BYTES
 from tests.kafka.support import build_batch, produce_request, request_frame
 from tests.wire.client import Batch, records
@@ -57,6 +55,13 @@ class Target:
     max_request_bytes: int
 
 
+class Encoded(NamedTuple):
+    """A request, and the largest fraction of a limit that it uses. It is legal if that is at most 1."""
+
+    frame: bytes
+    fill: float
+
+
 @dataclass
 class Builder:
     """Chooses the values of one request.
@@ -66,6 +71,7 @@ class Builder:
         bytes_length: The length of every field of bytes.
         omits_lists: Whether lists are null where that is allowed, which usually asks for everything, or else empty.
         lists: The limit of each list that the builder has seen.
+        elements: The number of items that it has built.
     """
 
     api_name: str
@@ -74,11 +80,13 @@ class Builder:
     bytes_length: int = 0
     omits_lists: bool = False
     lists: dict[Path, int] = field(default_factory=dict)
+    elements: int = 0
 
     def items(self, path: Path, limit: int, nullable: bool, build: Callable[[int], Any]) -> list[Any] | None:
         self.lists[path] = limit
         if self.omits_lists:
             return None if nullable else []
+        self.elements += self.lengths.get(path, 1)
         return list(map(build, range(self.lengths.get(path, 1))))
 
     def text(self, path: Path, number: int) -> str:
@@ -169,32 +177,30 @@ class Builder:
 _SMALL_BATCH = build_batch([b"v"], timestamp=-1)
 
 
-def _largest(build: Callable[[int], bytes | None], limit: int) -> bytes | None:
-    """Returns the result of `build` for about the largest argument for which it is not None."""
-    low, best = 1, build(1)
-    while best is not None and low < limit:
-        for larger in (min(limit, low * 8), min(limit, low * 2), min(limit, low * 5 // 4 + 1)):
-            if (frame := build(larger)) is not None:
-                low, best = larger, frame
-                break
-        else:
-            break
-    return best
+def _largest(build: Callable[[int], Encoded], limit: int) -> bytes:
+    """Returns the frame for about the largest argument up to `limit` that gives a legal request."""
+    first, growth = build(1), (build(11).fill - build(1).fill) / 10
+    if growth <= 0:
+        return first.frame
+    size = min(limit, 1 + int((1 - first.fill) / growth))
+    while (encoded := build(size)).fill > 1:
+        size = int(size / encoded.fill * 0.99)
+    return encoded.frame
 
 
-def _variants(name: str, target: Target, to_frame: Callable[[Builder], bytes | None]) -> list[bytes]:
-    """Returns the distinct frames of an API. `to_frame` returns None for a request that exceeds a limit."""
+def _variants(name: str, target: Target, to_frame: Callable[[Builder], Encoded]) -> list[bytes]:
+    """Returns the distinct frames of an API."""
 
-    def candidates() -> Iterator[bytes | None]:
-        yield to_frame(simple := Builder(name, target))
-        yield to_frame(Builder(name, target, omits_lists=True))
+    def candidates() -> Iterator[bytes]:
+        yield to_frame(simple := Builder(name, target)).frame
+        yield to_frame(Builder(name, target, omits_lists=True)).frame
         yield _largest(lambda size: to_frame(Builder(name, target, bytes_length=size)), target.max_request_bytes)
         for path, limit in simple.lists.items():
             outer = [one for one in simple.lists if one != path and path[: len(one)] == one]
             for lengths in ({}, *({one: ENCLOSING_LENGTH} for one in outer)):
                 yield _largest(lambda n, at=path, rest=lengths: to_frame(Builder(name, target, rest | {at: n})), limit)
 
-    return list(dict.fromkeys(filter(None, candidates())))
+    return list(dict.fromkeys(candidates()))
 
 
 def native_frames(api: Api[Any, Any], target: Target) -> list[bytes]:
@@ -203,15 +209,10 @@ def native_frames(api: Api[Any, Any], target: Target) -> list[bytes]:
         large = target.max_request_bytes // (RECORD_BYTES + 1000)
         return [_native_produce(target, MAX_SHORT_LIST, 1), _native_produce(target, large, RECORD_BYTES)]
 
-    def to_frame(builder: Builder) -> bytes | None:
+    def to_frame(builder: Builder) -> Encoded:
         message = encode(builder.native(inspect.type_info(api.request)))
-        if len(message) > api.max_bytes:
-            return None
-        try:
-            api.decode_request(message)
-        except msgspec.ValidationError:
-            return None
-        return _native_frame(api, message)
+        api.decode_request(message)  # This fails if the builder has exceeded the limit of a field.
+        return Encoded(_native_frame(api, message), len(message) / min(api.max_bytes, target.max_request_bytes))
 
     return _variants(api.name, target, to_frame)
 
@@ -237,16 +238,10 @@ def kafka_frames(api: KafkaApi, target: Target) -> list[bytes]:
 
 
 def _kafka_frames(api: KafkaApi, version: int, target: Target) -> list[bytes]:
-    schema, _ = load_schemas(api.key, version)
     entity = importlib.import_module("kio.index").load_request_schema(api.key, version)
 
-    def to_frame(builder: Builder) -> bytes | None:
-        body = builder.kafka(entity) | {"acks": 1}
-        try:
-            schema.decode(schema.encode(body, bytearray()))
-        except ProtocolError:
-            return None
-        frame = request_frame(api, version, body)
-        return frame if len(frame) <= MAX_REQUEST_BYTES else None
+    def to_frame(builder: Builder) -> Encoded:
+        frame = request_frame(api, version, builder.kafka(entity) | {"acks": 1})
+        return Encoded(frame, max(len(frame) / MAX_REQUEST_BYTES, builder.elements / MAX_ELEMENTS))
 
     return _variants(api.name, target, to_frame)
