@@ -26,7 +26,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextvars import Context, ContextVar
 from functools import partial
-from itertools import islice
 from typing import Any, TypeVar
 
 from rayqueue.errors import BrokerNotAvailable
@@ -264,18 +263,27 @@ async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterab
         BrokerNotAvailable: The handler's connection has closed, so the remaining items were skipped.
     """
     scheduler, share = _current_handler.get() or (None, Share())
+    remaining = deque(enumerate(items))
+    results: list[Any] = [None] * len(remaining)
 
-    async def call(item: T) -> Result:
-        return await (function(item) if scheduler is None else scheduler.in_turns(share, function(item)))
-
-    results: list[Result] = []
-    remaining = iter(items)
-    while step := list(islice(remaining, max(1, CONCURRENT_CALLS - share.calls))):
-        if results and share.has_disconnected():
-            raise BrokerNotAvailable("The client has disconnected.")
-        share.calls += len(step)
+    async def work() -> None:
         try:
-            results += await asyncio.gather(*map(call, step))
+            while remaining:
+                index, item = remaining.popleft()
+                if index and not index % CONCURRENT_CALLS and share.has_disconnected():
+                    raise BrokerNotAvailable("The client has disconnected.")
+                results[index] = await function(item)
+                await asyncio.sleep(0)
         finally:
-            share.calls -= len(step)
+            remaining.clear()  # After an error, the other workers stop too.
+
+    async def work_in_turns() -> None:
+        await (work() if scheduler is None else scheduler.in_turns(share, work()))
+
+    workers = min(len(remaining), max(1, CONCURRENT_CALLS - share.calls))
+    share.calls += workers
+    try:
+        await asyncio.gather(*(work_in_turns() for _ in range(workers)))
+    finally:
+        share.calls -= workers
     return results

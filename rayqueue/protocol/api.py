@@ -25,6 +25,9 @@ FIRST_NATIVE_KEY = 10_000
 # The decoder enforces the limits before a handler sees the request.
 MAX_SHORT_LIST = 1_000  # For independent items. A client splits more of them over several requests.
 MAX_LONG_LIST = 100_000  # For topics or partitions that belong together. It is the default of `max.partitions`.
+# The partitions that one request may create or reassign. Every process applies the change in one step. Kafka has the
+# same limit for new partitions.
+MAX_CHANGED_PARTITIONS = 10_000
 MAX_NAME_CHARACTERS = 1_024  # Handlers reject shorter invalid names with a more specific error.
 # A message is decoded in one step. This limit bounds that step for lists that contain other lists.
 MAX_MESSAGE_BYTES = 4 << 20

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -405,7 +405,7 @@ class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
             all reassignments, and ends with the last of them. 0 removes the limit, and -1 keeps the current one.
     """
 
-    changes: LongList[Reassignment]
+    changes: Annotated[list[Reassignment], msgspec.Meta(max_length=MAX_CHANGED_PARTITIONS)]
     throttle: int = -1
 
 

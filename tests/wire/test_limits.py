@@ -212,6 +212,23 @@ def test_clients_split_their_requests_for_many_partitions(tmp_path):
             assert consumer.poll(TIMEOUT_S).value == b"a"
 
 
+def test_large_changes_of_the_metadata_are_split_and_applied_in_steps(cluster: InProcessCluster, monkeypatch):
+    for module in ("rayqueue.client.admin.core", "rayqueue.server.coordination.topics"):
+        monkeypatch.setattr(f"{module}.MAX_CHANGED_PARTITIONS", 10)
+    monkeypatch.setattr("rayqueue.server.replication.replica_manager.PARTITIONS_PER_METADATA_STEP", 1)
+    names = [unique_name("t") for _ in range(3)]
+
+    def hosted() -> int:
+        partitions = list(cluster._replicas[0, 0].manager.partitions.values())
+        return sum(partition.topic.name in names and partition.log is not None for partition in partitions)
+
+    with AdminClient(cluster.bootstrap_servers) as admin:
+        admin.create_topics([NewTopic(name, partitions=7) for name in names])
+        assert hosted() == 21
+        admin.delete_topic(names[0])
+        assert hosted() == 14
+
+
 def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster):
     schema = pa.schema([(f"{number:0200}", pa.int8()) for number in range(600)])
     names = [unique_name("t") for _ in range(3)]

@@ -81,7 +81,7 @@ from rayqueue.format.schemas import (
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
     ALTER_CONFIG,
@@ -356,8 +356,12 @@ class AdminCore:
         if throttle is None:
             # The throttle applies to the whole cluster, so a cancellation must not lift it for other reassignments.
             throttle = _KEEP_THROTTLE if all(change.replicas is None for change in changes) else _NO_THROTTLE
-        response = await self._change(REASSIGN_PARTITIONS, ReassignPartitionsRequest(changes, throttle))
-        _check_results(response.results, "reassign")
+        results = []
+        # A request without changes still sets the throttle.
+        for start in range(0, max(1, len(changes)), MAX_CHANGED_PARTITIONS):
+            request = ReassignPartitionsRequest(changes[start : start + MAX_CHANGED_PARTITIONS], throttle)
+            results += (await self._change(REASSIGN_PARTITIONS, request)).results
+        _check_results(results, "reassign")
 
     async def list_partition_reassignments(self) -> dict[TopicPartition, PartitionReassignment]:
         return {
@@ -637,13 +641,17 @@ def _topic_spec(topic: NewTopic) -> TopicSpec:
 def _split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
     """Splits topics into batches that each fit into one `CreateTopicsRequest`."""
     batches: list[list[TopicSpec]] = []
-    schema_bytes = 0
+    schema_bytes = partitions = 0
     for spec in specs:
-        if not batches or len(batches[-1]) == MAX_SHORT_LIST or schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
+        is_full = (
+            schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES or partitions + spec.partitions > MAX_CHANGED_PARTITIONS
+        )
+        if not batches or len(batches[-1]) == MAX_SHORT_LIST or is_full:
             batches.append([])
-            schema_bytes = 0
+            schema_bytes = partitions = 0
         batches[-1].append(spec)
         schema_bytes += len(spec.schema)
+        partitions += max(1, spec.partitions)
     return batches
 
 

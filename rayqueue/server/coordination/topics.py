@@ -24,6 +24,7 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
+from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
 from rayqueue.protocol.controller import (
     MAX_SCHEMA_BYTES,
     AlterConfigRequest,
@@ -195,6 +196,7 @@ class TopicCreator:
         config, schemas = self._state.config, self._context.schemas
         count, factor = topic_size(self._state, spec)
         _check_new_partitions(count, self._partition_count, config.max_partitions)
+        _check_request_size(self._partition_count - self._state.partition_count + count)
         if not spec.assignments:
             self._placer.check(factor)
         overrides = normalize_overrides(spec.configs, config.socket_request_max_bytes)
@@ -268,6 +270,7 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
                 f"{request.partitions}."
             )
         _check_new_partitions(request.partitions - current, state.partition_count, state.config.max_partitions)
+        _check_request_size(request.partitions - current)
         numbers = range(current, request.partitions)
         placer = ReplicaPlacer(state)
         records = _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, request.assignments)
@@ -435,6 +438,14 @@ def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dic
             f"socket.request.max.bytes={max_request_bytes}. The limit of the topic must not be the higher one."
         )
     return overrides
+
+
+def _check_request_size(new_partitions: int) -> None:
+    if new_partitions > MAX_CHANGED_PARTITIONS:
+        raise InvalidPartitions(
+            f"The request would create {new_partitions} partitions, but one request can create "
+            f"{MAX_CHANGED_PARTITIONS}. Create fewer partitions, and add the others with further requests."
+        )
 
 
 def _check_new_partitions(count: int, cluster_count: int, limit: int) -> None:

@@ -25,6 +25,7 @@ quarantine after it has rejoined the ISR. If no other copy exists, it deletes no
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from bisect import bisect_right
@@ -1476,7 +1477,7 @@ class Partition:
         return self._context.spawn(self._close(delete))
 
     async def _close(self, delete: bool) -> bool:
-        async with self._log_lock:
+        async with self._context.deletion_slots if delete else contextlib.nullcontext(), self._log_lock:
             log = self.log
             try:
                 if log is not None:

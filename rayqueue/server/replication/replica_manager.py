@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
+from itertools import islice
 
 from rayqueue._internal.files import FileSystem, storage_errors
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -62,6 +63,7 @@ logger = logging.getLogger(__name__)
 MAX_INLINE_VALIDATION_BYTES = 4 << 20
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
+PARTITIONS_PER_METADATA_STEP = 500
 CLEANER_RETRY_S = 60.0
 COUNTER_MODULUS = 1 << 62
 
@@ -134,6 +136,9 @@ class ReplicaManager:
         self._fetchers = ReplicaFetcherManager(context, connector)
         self._on_log_failure = on_log_failure
         self._topics: dict[bytes, TopicMetadata] = {}
+        self._state = ClusterState()
+        self._unapplied: dict[PartitionKey, None] = {}  # The partitions whose change in `_state` waits for its step.
+        self._next_metadata_step: asyncio.Handle | None = None
         self._started = False
         self._stopping = False
         self._opening: dict[asyncio.Task[None], None] = {}
@@ -291,6 +296,8 @@ class ReplicaManager:
     def apply_metadata(self, state: ClusterState, records: Sequence[Record], is_snapshot: bool) -> None:
         """Opens, updates and deletes partitions according to the metadata.
 
+        A change of many partitions continues in later iterations of the loop, with the metadata of that time.
+
         Args:
             state: The metadata, which already includes `records`.
             records: The records since the previous call.
@@ -299,9 +306,20 @@ class ReplicaManager:
         if self._stopping or not self._is_registered(state):
             return
         self._update_throttle(state.reassignment_throttle)
-        configs: dict[bytes, TopicConfig] = {}
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
-        for key in self._all_keys(state) if affects_all else self._changed_keys(state, records):
+        keys = self._all_keys(state) if affects_all else self._changed_keys(state, records)
+        # The latest change comes first, so that a failover does not wait for the creation of a large topic.
+        self._state, self._unapplied = state, dict.fromkeys(keys) | self._unapplied
+        if self._next_metadata_step is None:
+            self._apply_next_partitions()
+
+    def _apply_next_partitions(self) -> None:
+        state, self._next_metadata_step = self._state, None
+        if self._stopping or not self._is_registered(state):
+            return
+        configs: dict[bytes, TopicConfig] = {}
+        for key in list(islice(self._unapplied, PARTITIONS_PER_METADATA_STEP)):
+            del self._unapplied[key]
             topic = state.topics_by_id.get(key[0])
             record = topic.partitions[key[1]] if topic is not None else None
             if topic is None or record is None:
@@ -315,10 +333,14 @@ class ReplicaManager:
                 if topic.topic_id not in configs:
                     configs[topic.topic_id] = state.topic_config(topic)
                 self._host(topic, Assignment(record, _endpoints(state, record), configs[topic.topic_id]))
+        if self._unapplied:
+            self._next_metadata_step = self.context.loop.call_soon(self._apply_next_partitions)
+            return
         if not self._started:
             self._started = True
             self._delete_stray_logs(state)
             self.context.spawn(self._run_periodic_tasks())
+        self._notify_if_opened()
 
     def _is_registered(self, state: ClusterState) -> bool:
         """Returns whether the metadata names this process. Earlier leader epochs were meant for its predecessor."""
@@ -326,8 +348,8 @@ class ReplicaManager:
         return actor is not None and actor.incarnation == self.context.incarnation
 
     def when_opened(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` as soon as no assigned log is waiting for its recovery."""
-        if self._opening:
+        """Calls `callback` as soon as the metadata is applied and no assigned log is waiting for its recovery."""
+        if self._opening or self._unapplied:
             self._when_opened.append(callback)
         else:
             callback()
@@ -387,7 +409,10 @@ class ReplicaManager:
 
     def _opened(self, task: asyncio.Task[None]) -> None:
         del self._opening[task]
-        if not self._opening and not self._stopping:
+        self._notify_if_opened()
+
+    def _notify_if_opened(self) -> None:
+        if not self._opening and not self._unapplied and not self._stopping:
             callbacks, self._when_opened = self._when_opened, []
             for callback in callbacks:
                 callback()

@@ -103,6 +103,14 @@ def test_max_partitions_applies_to_whole_cluster() -> None:
     assert cluster.create("e", 3).results[0].error == OK
 
 
+def test_one_request_creates_a_limited_number_of_partitions(cluster: Harness, monkeypatch) -> None:
+    monkeypatch.setattr("rayqueue.server.coordination.topics.MAX_CHANGED_PARTITIONS", 4)
+    both = cluster.change(create(spec("a", 3), spec("b", 2)))
+    assert [result.error for result in both.results] == [OK, InvalidPartitions.code]
+    assert cluster.change(CreatePartitionsRequest("a", 8)).results[0].error == InvalidPartitions.code
+    assert cluster.change(CreatePartitionsRequest("a", 7)).results[0].error == OK
+
+
 def test_invalid_replication_factor_is_rejected(cluster: Harness) -> None:
     above = failure(cluster, spec("a", replication_factor=4))
     assert above.error == InvalidReplicationFactor.code
