@@ -33,6 +33,8 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
         value_size: The size of each value, at any depth.
         byte_size: The size of each byte of a string or a binary value.
     """
+    rows = np.arange(len(columns[0]) + 1, dtype=np.int64)
+    fixed_size, ends = 0.0, np.zeros(len(rows))
 
     def add(array: pa.Array, bounds: npt.NDArray[np.int64]) -> None:
         """Adds the values from `bounds[row]` up to `bounds[row + 1]` to each row."""
@@ -55,8 +57,6 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
             if offsets[0] != offsets[-1]:
                 np.add(ends, (offsets if bounds is rows else offsets[bounds]) * float(byte_size), out=ends)
 
-    rows = np.arange(len(columns[0]) + 1, dtype=np.int64)
-    fixed_size, ends = 0.0, np.zeros(len(rows))
     for column in columns:
         add(column, rows)
     return np.diff(ends) + fixed_size

@@ -303,6 +303,7 @@ class Server:
         _: list[Buffer],
     ) -> None:
         started_s = time.perf_counter()
+        response: Any
         if api.is_client_work and connection.principal is Principal.MEMBER:
             # A member's frames never wait, because its heartbeats use the same connection.
             response = self._handle_forwarded(handler, request, self.scheduler.clock())

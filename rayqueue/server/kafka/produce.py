@@ -122,7 +122,8 @@ class ProduceApi:
         """
         now_ms = int(self._context.wall_clock() * 1000)
         batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
-        converted, work = [], 0
+        converted: list[_Converted] = []
+        work = 0
         for append in appends:
             if work >= MAX_WORK_BYTES or len(converted) >= MAX_SHORT_LIST:
                 append.fail(RequestTimeout("The request was too large for this batch. Send it again."))
