@@ -118,6 +118,12 @@ class InvalidRecord(RayQueueError, ValueError):
     code = 87
 
 
+class InvalidTimestamp(InvalidRecord):
+    """A record's timestamp is too far from the leader's clock, or outside the years that a log can store."""
+
+    code = 32
+
+
 class SchemaMismatch(RayQueueError, ValueError):
     """The data does not match the topic's Arrow schema."""
 

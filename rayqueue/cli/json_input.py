@@ -13,7 +13,7 @@ from rayqueue.client.values.decoding import to_declared
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.column_types import ColumnType, validity
 from rayqueue.format.json_columns import InvalidJson, JsonRows
-from rayqueue.format.schemas import MAX_TIMESTAMP_MS, TIMESTAMP_TYPE, metadata_column
+from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS, TIMESTAMP_TYPE, metadata_column
 
 # Fields of a record as printed by `topic consume --json`.
 _METADATA_FIELDS = frozenset({"topic", "partition", "offset", "key", "headers"})
@@ -100,4 +100,4 @@ def _record_timestamp(value: Any) -> Any:
     """Truncate the timestamp of a record to milliseconds, as `Producer.produce` does."""
     if isinstance(value, str):
         return _BELOW_MILLISECONDS.sub("", value)
-    return math.floor(value) if isinstance(value, Decimal) and 0 <= value <= MAX_TIMESTAMP_MS else value
+    return math.floor(value) if isinstance(value, Decimal) and MIN_TIMESTAMP_MS <= value <= MAX_TIMESTAMP_MS else value

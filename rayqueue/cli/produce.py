@@ -18,6 +18,7 @@ import msgspec
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import Connection, connection_options, parsed_by, unescape
+from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
 
 if TYPE_CHECKING:
@@ -30,8 +31,7 @@ if TYPE_CHECKING:
 CLOSE_TIMEOUT_S = 5.0
 # The maximum number of unchecked futures. The producer's buffer limits the number of bytes.
 MAX_PENDING = 100_000
-# The upper limit of `max.message.bytes`.
-MAX_LINE_BYTES = 512 << 20
+MAX_LINE_BYTES = MAX_RECORD_BYTES
 READ_BYTES = 1 << 20
 
 Headers = list[tuple[str, bytes | None]]

@@ -39,12 +39,20 @@ KAFKA_TOPIC_DEFAULTS = {
     "log.cleanup.policy": "cleanup.policy",
     "log.flush.interval.messages": "flush.messages",
     "log.flush.interval.ms": "flush.ms",
+    "log.index.interval.bytes": "index.interval.bytes",
+    "log.index.size.max.bytes": "segment.index.bytes",
+    "log.local.retention.bytes": "local.retention.bytes",
+    "log.local.retention.ms": "local.retention.ms",
     "log.message.timestamp.after.max.ms": "message.timestamp.after.max.ms",
+    "log.message.timestamp.before.max.ms": "message.timestamp.before.max.ms",
     "log.message.timestamp.type": "message.timestamp.type",
+    "log.preallocate": "preallocate",
     "log.retention.bytes": "retention.bytes",
     "log.retention.ms": "retention.ms",
+    "log.roll.jitter.ms": "segment.jitter.ms",
     "log.roll.ms": "segment.ms",
     "log.segment.bytes": "segment.bytes",
+    "log.segment.delete.delay.ms": "file.delete.delay.ms",
     "message.max.bytes": "max.message.bytes",
 }
 
@@ -259,7 +267,9 @@ class BrokerConfig(Config, kind="broker"):
         7 * 24 * 60, integer(1), "Time that the offsets of a group without members are kept, in minutes."
     )
     offset_metadata_max_bytes: int = setting(
-        4096, byte_size(0), "Maximum size of the metadata string in an offset commit, in bytes."
+        4096,
+        byte_size(0),
+        "Maximum length of the metadata string in an offset commit. As in Kafka, it counts characters.",
     )
     group_max_size: int = setting(INT32_MAX, integer(1, INT32_MAX), "Maximum number of members in a consumer group.")
     group_disconnect_grace_ms: int = setting(

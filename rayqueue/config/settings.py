@@ -320,8 +320,8 @@ def boolean(value: Any) -> bool:
     """Validates a `bool`, or the text `true` or `false` in any case."""
     if isinstance(value, bool):
         return value
-    if isinstance(value, str) and value.lower() in ("true", "false"):
-        return value.lower() == "true"
+    if isinstance(value, str) and value.strip().lower() in ("true", "false"):
+        return value.strip().lower() == "true"
     raise ValueError("true or false")
 
 

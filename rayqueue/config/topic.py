@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,7 @@ from rayqueue.config.settings import (
     INT32_MAX,
     INT64_MAX,
     Config,
+    Validator,
     boolean,
     byte_size,
     integer,
@@ -25,13 +27,55 @@ from rayqueue.errors import ConfigError
 PARTITIONERS = ("default", "round_robin", "hash", "sticky")
 # The partitioners that can be combined with `partition.by`.
 BY_HASH = ("default", "hash")
+# The highest value of `max.message.bytes`.
+MAX_RECORD_BYTES = 512 << 20
+# The topic settings that Kafka does not have.
+NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by"})
+# The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
+# the one with a similar speed and ratio.
+STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
+
+_THROTTLED_REPLICAS = re.compile(r"\*|([0-9]+:[0-9]+(,[0-9]+:[0-9]+)*)?")
+_DEFAULT_LEVEL = "batches are compressed at Arrow's default level"
+_NO_TIERS = "rayqueue has no tiered storage"
+_NO_THROTTLES = "only `rayqueue topic reassign --throttle` limits replication"
+_FULL_INDEX = "the index has one entry for each batch, and grows as needed"
+
+
+def split_list(value: str) -> list[str]:
+    """Returns the distinct items of a setting that is a comma-separated list."""
+    return list(dict.fromkeys(item.strip() for item in value.split(","))) if value.strip() else []
 
 
 def _cleanup_policy(value: Any) -> str:
-    parts = [part.strip() for part in value.split(",")] if isinstance(value, str) else []
-    if not parts or len(set(parts)) < len(parts) or not {"delete", "compact"}.issuperset(parts):
-        raise ValueError("one of delete, compact, or compact,delete")
-    return ",".join(sorted(parts))
+    if not isinstance(value, str) or not {"delete", "compact"}.issuperset(split_list(value)):
+        raise ValueError("one of delete, compact, or compact,delete, or empty")
+    return ",".join(sorted(split_list(value)))
+
+
+def _gzip_level(value: Any) -> int:
+    level: int = integer(-1, 9)(value)
+    if level == 0:
+        raise ValueError("-1, or a whole number from 1 to 9")
+    return level
+
+
+def _throttled_replicas(value: Any) -> str:
+    replicas = ",".join(split_list(text(value)))
+    if not _THROTTLED_REPLICAS.fullmatch(replicas):
+        raise ValueError("*, or a list of partitions and node ids such as 0:1,1:2")
+    return replicas
+
+
+def _remote_storage(value: Any) -> bool:
+    if boolean(value):
+        raise ValueError(f"false ({_NO_TIERS})")
+    return False
+
+
+def _without_effect(default: Any, check: Validator, reason: str) -> Any:
+    """Declares a setting that exists so that topics which were defined for Kafka can be created unchanged."""
+    return setting(default, check, f"Accepted for compatibility with Kafka. It has no effect, because {reason}.")
 
 
 @dataclass(frozen=True)
@@ -45,8 +89,8 @@ class TopicConfig(Config, kind="topic"):
     )
     retention_bytes: int = setting(
         -1,
-        byte_size(-1),
-        "Size of a partition above which its oldest segments are deleted, in bytes. -1 means no limit.",
+        byte_size(-INT64_MAX - 1),
+        "Size of a partition above which its oldest segments are deleted, in bytes. A negative value means no limit.",
     )
     retention_records: int = setting(
         -1,
@@ -57,7 +101,7 @@ class TopicConfig(Config, kind="topic"):
         "delete",
         _cleanup_policy,
         "How old records are removed. `delete` applies the retention limits, `compact` keeps the newest record of "
-        "each key, and `compact,delete` does both.",
+        "each key, and `compact,delete` does both. With an empty value, no record is removed.",
     )
     segment_bytes: int = setting(
         1 << 30, byte_size(1024, INT32_MAX), "Size at which the log starts a new segment, in bytes."
@@ -73,7 +117,7 @@ class TopicConfig(Config, kind="topic"):
     )
     max_message_bytes: int = setting(
         1024 * 1024,
-        byte_size(1, 512 * 1024 * 1024),
+        byte_size(0, MAX_RECORD_BYTES),
         "Maximum size of one record, in bytes. Larger batches are split automatically.",
     )
     delete_retention_ms: int = setting(
@@ -105,8 +149,9 @@ class TopicConfig(Config, kind="topic"):
     )
     compression_type: str = setting(
         "producer",
-        one_of("producer", "none", "lz4", "zstd", synonyms={"uncompressed": "none"}),
-        "Compression codec of stored batches. `producer` keeps the codec that the producer chose.",
+        one_of("producer", *STORED_CODECS, synonyms={"uncompressed": "none"}),
+        "Compression codec of stored batches. `producer` keeps the codec that the producer chose. `gzip` is stored as "
+        "`zstd`, and `snappy` as `lz4`.",
     )
     message_timestamp_type: str = setting(
         "CreateTime",
@@ -119,6 +164,12 @@ class TopicConfig(Config, kind="topic"):
         milliseconds(0),
         "Maximum time by which a record's timestamp may be ahead of the leader's clock, in milliseconds. The leader "
         "rejects later timestamps, because they would delay retention. It does not apply with `LogAppendTime`.",
+    )
+    message_timestamp_before_max_ms: int = setting(
+        INT64_MAX,
+        milliseconds(0),
+        "Maximum time by which a record's timestamp may be behind the leader's clock, in milliseconds. The leader "
+        "rejects earlier timestamps. It does not apply with `LogAppendTime`.",
     )
     unclean_leader_election_enable: bool = setting(
         False,
@@ -136,6 +187,23 @@ class TopicConfig(Config, kind="topic"):
     partition_by: str = setting(
         "", text, "Column of a typed topic that is hashed to choose the partition, instead of the key column."
     )
+    remote_storage_enable: bool = setting(
+        False, _remote_storage, f"Accepted for compatibility with Kafka. It must be false, because {_NO_TIERS}."
+    )
+    compression_gzip_level: int = _without_effect(-1, _gzip_level, _DEFAULT_LEVEL)
+    compression_lz4_level: int = _without_effect(9, integer(1, 17), _DEFAULT_LEVEL)
+    compression_zstd_level: int = _without_effect(3, integer(-131_072, 22), _DEFAULT_LEVEL)
+    file_delete_delay_ms: int = _without_effect(60_000, milliseconds(0), "files are deleted without a delay")
+    follower_replication_throttled_replicas: str = _without_effect("", _throttled_replicas, _NO_THROTTLES)
+    leader_replication_throttled_replicas: str = _without_effect("", _throttled_replicas, _NO_THROTTLES)
+    index_interval_bytes: int = _without_effect(4096, byte_size(0, INT32_MAX), _FULL_INDEX)
+    segment_index_bytes: int = _without_effect(10 << 20, byte_size(4, INT32_MAX), _FULL_INDEX)
+    segment_jitter_ms: int = _without_effect(0, milliseconds(0), "only `segment.ms` limits the age of a segment")
+    preallocate: bool = _without_effect(False, boolean, "a segment reserves disk space as it grows")
+    local_retention_bytes: int = _without_effect(-2, byte_size(-2), _NO_TIERS)
+    local_retention_ms: int = _without_effect(-2, milliseconds(-2), _NO_TIERS)
+    remote_log_copy_disable: bool = _without_effect(False, boolean, _NO_TIERS)
+    remote_log_delete_on_disable: bool = _without_effect(False, boolean, _NO_TIERS)
 
     @property
     def compacted(self) -> bool:

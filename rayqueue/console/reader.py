@@ -18,6 +18,7 @@ from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Time = Annotated[int, msgspec.Meta(gt=LATEST_TIMESTAMP, le=2**63 - 1)]
 
 # The limit for looking up the topic and its offsets, which fails while a partition is offline.
 LOOKUP_TIMEOUT_S = 10.0
@@ -36,8 +37,8 @@ class Selection(msgspec.Struct):
     partition: NonNegative | None = None
     start_offset: NonNegative = 0
     end_offset: NonNegative = 2**63 - 1
-    start_ms: NonNegative | None = None
-    end_ms: NonNegative | None = None
+    start_ms: Time | None = None
+    end_ms: Time | None = None
     filter: str = ""
 
 

@@ -183,7 +183,9 @@ class Sampler:
     ) -> None:
         """Looks up the timestamps of the first unconsumed records. Those of the previous sample remain valid."""
         keys = {key for of_group in unconsumed for key in of_group.values()}
-        self._timestamps = {key: at for key, at in self._timestamps.items() if key in keys and at >= 0}
+        self._timestamps = {
+            key: at for key, at in self._timestamps.items() if key in keys and at != descriptions.NO_RECORD
+        }
         missing: defaultdict[Process, list[RecordKey]] = defaultdict(list)
         for key in keys - self._timestamps.keys():
             missing[view.leaders[key[0], key[1]]].append(key)
@@ -195,7 +197,9 @@ class Sampler:
                 if (response := await self._poller.call(leader, FIND_TIMESTAMPS, request)) is None:
                     return
                 results = zip(batch, response.results, strict=True)
-                self._timestamps.update((key, result.timestamp) for key, result in results if not result.error)
+                self._timestamps.update(
+                    (key, descriptions.found_timestamp(result)) for key, result in results if not result.error
+                )
 
         await asyncio.gather(*(look_up(leader, wanted) for leader, wanted in missing.items()))
 

@@ -33,7 +33,9 @@ DEFAULT_SCHEMA = pa.schema(
         pa.field("timestamp", TIMESTAMP_TYPE, nullable=False),
     ]
 )
-MAX_TIMESTAMP_MS = 9_000_000_000_000  # The year 2255, which fits Python's datetime and Arrow's nanosecond timestamps.
+# The years 1684 and 2255, which fit Python's datetime and Arrow's nanosecond timestamps.
+MIN_TIMESTAMP_MS = -9_000_000_000_000
+MAX_TIMESTAMP_MS = 9_000_000_000_000
 MAX_COLUMNS = 1000
 _DECLARED_KEY = b"rayqueue:declared"
 _JOINED_VALUES = 512

@@ -86,7 +86,7 @@ class Timestamps(NamedTuple):
     Attributes:
         batch_count: The number of batches that these values cover.
         first: The largest timestamp of the first batch.
-        largest: The largest timestamp of all batches.
+        largest: The largest timestamp of all batches, or -1 if all of them are before 1970.
         delete_horizon: The earliest time at which a tombstone may be removed, or `NEVER_MS`.
     """
 
@@ -389,6 +389,10 @@ class Segment:
             count += len(entries)
         self.timestamps = result = Timestamps(count, first, largest, delete_horizon)
         return result
+
+    def last_write_ms(self) -> int:
+        """Returns the modification time of the data file, in milliseconds since the epoch."""
+        return self._files.modified_ms(self.data_path)
 
     def scanner(self, size: int) -> SegmentScanner:
         """Returns a scanner for the first `size` bytes of the data file."""

@@ -176,7 +176,8 @@ class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
     """The position of a group in a partition.
 
     Attributes:
-        offset: The offset of the next record to consume, or `NO_OFFSET` if nothing is committed.
+        offset: The offset of the next record to consume, or `NO_OFFSET` if nothing is committed. Kafka clients can
+            commit any negative value. It is stored, and it has the same meaning as `NO_OFFSET` for rayqueue.
         leader_epoch: The leader epoch of the last consumed record, or -1 if it is unknown.
         metadata: A string that the user stores with the offset.
         commit_ms: The time of the commit. It is 0 in requests.

@@ -16,9 +16,9 @@ GROUP_PRODUCER_BASE = 1 << 62
 # Producer ids from here up to GROUP_PRODUCER_BASE are derived from a Ray Data task, so a retried task has the same id.
 WRITER_PRODUCER_BASE = 1 << 61
 
-# Special values of `OffsetQuery.timestamp`, as in Kafka.
-LATEST_TIMESTAMP = -1
-EARLIEST_TIMESTAMP = -2
+# Special values of `OffsetQuery.timestamp`. Kafka uses -1 and -2, but those are times before 1970.
+EARLIEST_TIMESTAMP = -(2**63)
+LATEST_TIMESTAMP = EARLIEST_TIMESTAMP + 1
 
 # The subscription id in the response to an empty `FetchRequest`.
 PING = 0
@@ -27,6 +27,7 @@ PING = 0
 Int16 = Annotated[int, msgspec.Meta(ge=-1, le=2**15 - 1)]
 Int32 = Annotated[int, msgspec.Meta(ge=-1, le=2**31 - 1)]
 Int64 = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
+Timestamp = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 UInt16 = Annotated[int, msgspec.Meta(ge=0, le=2**16 - 1)]
 UInt32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
 UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
@@ -57,8 +58,8 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     producer_epoch: Int16
     base_sequence: Int32
     record_count: Int32
-    min_timestamp: Int64
-    max_timestamp: Int64
+    min_timestamp: Timestamp
+    max_timestamp: Timestamp
     attributes: UInt16
     crc: UInt32
     position: Int64 = 0
@@ -334,7 +335,7 @@ class ListOffsetsRequest(msgspec.Struct, array_like=True):
 
 
 class OffsetResult(msgspec.Struct, array_like=True):
-    """An offset and the timestamp of its record. Either is -1 if there is none."""
+    """An offset and the timestamp of its record. The offset is -1 if there is no such record."""
 
     offset: int = -1
     timestamp: int = -1

@@ -280,3 +280,12 @@ def test_every_column_type_can_be_shown_searched_exported_and_queried(tmp_path: 
             assert api.get("/api/topics/all/export", format=kind).status == 200
         response = api.post("/api/topics/all/query", {"sql": "SELECT * FROM records"})
         assert len(response.json().get("rows", ())) == table.num_rows + 1, response.body
+
+
+def test_records_before_1970_can_be_selected_by_time(cluster: InProcessCluster, api: Api) -> None:
+    with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
+        for timestamp in (-(10**12), -2, -1, 0):
+            producer.produce("history", b"x", timestamp=timestamp)
+    for bounds, expected in [({"end_ms": -1}, [-(10**12), -2]), ({"start_ms": -1}, [-1, 0])]:
+        records, _ = page(api, "history", order="oldest", **bounds)
+        assert [record["timestamp"] for record in records] == expected

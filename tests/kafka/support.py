@@ -106,6 +106,14 @@ def build_batch(
     return bytes(builder.build())
 
 
+def timed_batch(*timestamps: int) -> bytes:
+    """Builds a batch with one record for each timestamp."""
+    builder = DefaultRecordBatchBuilder(2, 0, False, -1, -1, -1, 1 << 30)
+    for offset, timestamp in enumerate(timestamps):
+        builder.append(offset, timestamp, None, b"x", [])
+    return bytes(builder.build())
+
+
 def replace_payload(batch: bytes, payload: bytes | None = None, attributes: int = 0) -> bytes:
     """Returns a batch with other record bytes and attributes, and with a length and a CRC that match them."""
     checked = struct.pack(">h", attributes) + batch[23:61] + (batch[61:] if payload is None else payload)

@@ -200,7 +200,11 @@ def test_alter_configs(env):
     assert alter(connection, name, (DELETE, "segment.ms", None), (SUBTRACT, "cleanup.policy", "delete")) == 0
 
     assert alter(connection, name, (SET, "flush.ms", "1"), validate_only=True) == 0
-    for invalid in [(SET, "preallocate", "true"), (APPEND, "segment.ms", "1"), (SUBTRACT, "cleanup.policy", "compact")]:
+    for invalid in [
+        (SET, "remote.storage.enable", "true"),
+        (APPEND, "segment.ms", "1"),
+        (APPEND, "cleanup.policy", "x"),
+    ]:
         assert alter(connection, name, (SET, "flush.ms", "1"), invalid) == KafkaError.INVALID_CONFIG
     assert alter(connection, "0", (DELETE, "leader.replication.throttled.rate", None), kind=BROKER) == 0
     assert alter(connection, name, (DELETE, "leader.replication.throttled.replicas", None)) == 0
@@ -208,6 +212,73 @@ def test_alter_configs(env):
 
     assert alter(connection, name, (SET, "retention.ms", "7"), api=apis.ALTER_CONFIGS) == 0
     assert overrides(connection, name) == {"retention.ms": "7"}
+
+
+KAFKA_SETTINGS = {
+    "cleanup.policy": "",
+    "compression.gzip.level": "9",
+    "compression.lz4.level": "17",
+    "compression.type": "gzip",
+    "compression.zstd.level": "-5",
+    "file.delete.delay.ms": "0",
+    "follower.replication.throttled.replicas": "0:1,1:2",
+    "index.interval.bytes": "0",
+    "leader.replication.throttled.replicas": "*",
+    "local.retention.bytes": "1000",
+    "local.retention.ms": "-1",
+    "message.timestamp.before.max.ms": "5",
+    "preallocate": "true",
+    "remote.log.copy.disable": "true",
+    "remote.log.delete.on.disable": "true",
+    "remote.storage.enable": "false",
+    "retention.bytes": "-2",
+    "segment.index.bytes": "1024",
+    "segment.jitter.ms": "5",
+}
+
+
+def test_described_settings_can_be_copied_to_another_topic(env):
+    """MirrorMaker copies the settings that are not read-only, so these must be exactly Kafka's."""
+    connection, source = env.connect(), new_topic(configs={**KAFKA_SETTINGS, "retention.records": "9"})
+    create(connection, source)
+    described = describe(connection, source["name"])
+    values = {name: entry["value"] for name, entry in described.items() if not entry["read_only"]}
+    assert len(values) == 33 and values.items() >= KAFKA_SETTINGS.items()
+
+    copy = new_topic(configs=values)
+    create(connection, copy)
+    assert overrides(connection, copy["name"]) == values
+    changes = [(SET, name, value) for name, value in values.items()]
+    assert alter(connection, source["name"], *changes, api=apis.ALTER_CONFIGS) == 0
+    assert overrides(connection, source["name"]) == {**values, "retention.records": "9"}
+
+
+def test_throttled_replicas_are_lists(env):
+    connection, name, setting = env.connect(), env.topic(), "leader.replication.throttled.replicas"
+    assert alter(connection, name, (APPEND, setting, "0:0, 1:0")) == 0
+    assert alter(connection, name, (SUBTRACT, setting, "0:0")) == 0
+    assert alter(connection, name, (APPEND, setting, "x")) == KafkaError.INVALID_CONFIG
+    assert overrides(connection, name) == {setting: "1:0"}
+
+
+def test_record_limit_is_lowered_to_the_request_limit(env):
+    connection, topic = env.connect(), new_topic(configs={"max.message.bytes": str(2**31 - 1)})
+    create(connection, topic)
+    assert overrides(connection, topic["name"]) == {"max.message.bytes": str(100 << 20)}
+
+
+def test_illegal_topic_name_is_invalid_instead_of_unknown(env):
+    connection = env.connect()
+    codes = [topic["error_code"] for topic in env.kafka_metadata("a b", "", "missing")["topics"]]
+    assert codes == [KafkaError.TOPIC_EXCEPTION, KafkaError.TOPIC_EXCEPTION, KafkaError.UNKNOWN_TOPIC_OR_PART]
+    assert describe(connection, "a b") == alter(connection, "a b", (SET, "flush.ms", "1")) == KafkaError.TOPIC_EXCEPTION
+
+
+def test_authorized_operations_are_those_of_kafka_without_acls(env):
+    options = {"include_topic_authorized_operations": True, "include_cluster_authorized_operations": True}
+    response = env.connect().call(apis.METADATA, {"topics": [{"name": env.topic()}], **options}, 10)
+    assert response["cluster_authorized_operations"] == 8096
+    assert response["topics"][0]["topic_authorized_operations"] == 3576
 
 
 def test_broker_settings_change_the_whole_cluster(start_cluster):

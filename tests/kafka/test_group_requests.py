@@ -27,15 +27,15 @@ from tests.acceptance.support import TIMEOUT, unique_name
 class Group:
     """A new group id and a connection to its coordinator."""
 
-    def __init__(self, env):
-        self.id = unique_name("g")
+    def __init__(self, env, group_id=None):
+        self.id = unique_name("g") if group_id is None else group_id
 
         def connect():
             found = env.connect().call(apis.FIND_COORDINATOR, {"key": self.id}, 3)
             if found["error_code"]:
                 return None
             self.coordinator, self.connection = found, env.connect(found)
-            return self.call(apis.HEARTBEAT)["error_code"] == UnknownMember.code  # The shard is loaded.
+            return not self.call(apis.OFFSET_FETCH, 7, topics=None)["error_code"]  # The shard is loaded.
 
         wait_until(connect, TIMEOUT, "a coordinator")
 
@@ -100,7 +100,7 @@ def test_classic_member_goes_through_its_life_cycle_in_every_version(env, group,
     assert group.call(*nearest(apis.LEAVE_GROUP), members=[member], **member)["error_code"] == 0
     assert group.call(*nearest(apis.DELETE_GROUPS), groups_names=[group.id])["results"][0]["error_code"] == 0
     (described,) = group.call(*nearest(apis.DESCRIBE_GROUPS), groups=[group.id])["groups"]
-    expected = (GroupNotFound.code, "") if version >= 6 else (0, "Dead")
+    expected = (GroupNotFound.code if version >= 6 else 0, "Dead")
     assert (described["error_code"], described["group_state"]) == expected
 
 
@@ -186,3 +186,42 @@ def test_matching_stops_at_its_time_limit(monkeypatch):
     monkeypatch.setattr(topic_matcher, "MAX_CPU_TIME_S", 0.0)
     with pytest.raises(InvalidRegularExpression):
         match_topics(".*", ["a", "b"])
+
+
+def commit_and_fetch(group, topic, offset, metadata=""):
+    """Commits an offset for partition 0 from outside the group, and returns the offset that the group then has."""
+    partition = {"partition_index": 0, "committed_offset": offset, "committed_metadata": metadata}
+    response = group.call(apis.OFFSET_COMMIT, topics=[{"name": topic, "partitions": [partition]}])
+    assert response["topics"][0]["partitions"][0]["error_code"] == 0
+    return group.call(apis.OFFSET_FETCH, 7, topics=None)["topics"][0]["partitions"][0]["committed_offset"]
+
+
+@pytest.mark.parametrize("offset", [-1, -2])
+def test_negative_offset_is_stored_and_counts_as_no_commit_for_native_clients(env, offset):
+    group, topic = Group(env), env.topic()
+    env.fill(topic, 3)
+    assert commit_and_fetch(group, topic, 2) == 2
+    assert commit_and_fetch(group, topic, offset) == offset
+
+    (described,) = env.admin.describe_group(group.id).offsets
+    assert (described.committed, described.lag) == (None, 3)
+    (reset,) = env.admin.reset_group_offsets(group.id, "latest", dry_run=True)
+    assert (reset.before, reset.after) == (None, 3)
+    assert env.read_numbers(topic, group_id=group.id) == [0, 1, 2]
+
+
+def test_limit_of_commit_metadata_counts_characters(env):
+    assert commit_and_fetch(Group(env), env.topic(), 1, "é" * 4096) == 1
+
+
+def test_empty_group_id_can_have_offsets_but_no_members(env):
+    group, topic = Group(env, ""), env.topic()
+    assert commit_and_fetch(group, topic, 1) == 1
+    assert group.call(apis.HEARTBEAT)["error_code"] == InvalidGroup.code
+    assert group.call(apis.DELETE_GROUPS, groups_names=[""])["results"][0]["error_code"] == 0
+
+
+@pytest.mark.parametrize("invalid", [{"group_id": ""}, {"member_epoch": -3}, {"subscribed_topic_names": None}])
+def test_invalid_consumer_heartbeat_is_rejected(env, invalid):
+    body = {"member_id": "a", "subscribed_topic_names": ["t"], **invalid}
+    assert Group(env).call(apis.CONSUMER_GROUP_HEARTBEAT, **body)["error_code"] == ProtocolError.code

@@ -375,3 +375,32 @@ def test_random_requests_never_cause_an_internal_error(start_cluster, caplog, so
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
     topic = env.topic()
     assert env.connect_to_leader(topic).produce(topic, build_batch([b"v"]))["base_offset"] == 0
+
+
+@pytest.mark.parametrize(
+    ("session_id", "epoch", "is_full"), [(-1, -1, True), (7, 0, True), (7, 1, False), (0, 1, False)]
+)
+def test_only_the_session_epoch_decides_whether_a_fetch_is_full(env, session_id, epoch, is_full):
+    topic = env.topic()
+    env.fill(topic, 1)
+    request = fetch_request(topic, 0) | {"session_id": session_id, "session_epoch": epoch}
+    response = env.connect_to_leader(topic).call(apis.FETCH, request, 7)
+    expected = (0, 1) if is_full else (apis.ErrorCode.FETCH_SESSION_ID_NOT_FOUND, 0)
+    assert (response["error_code"], len(response["responses"])) == expected
+
+
+@pytest.mark.parametrize("codec", ["gzip", "snappy"])
+def test_topic_with_a_codec_that_arrow_lacks_compresses_the_records_of_both_protocols(env, codec):
+    topic, value = env.topic(config={"compression.type": codec}), bytes(100_000)
+    env.connect_to_leader(topic).produce(topic, build_batch([value]))
+    env.default_producer.produce(topic, value).result(TIMEOUT)
+    assert [record.value for record in env.read(topic)] == [value, value]
+    assert env.partition(topic).size < len(value)
+
+
+@pytest.mark.parametrize(("policy", "code"), [("compact", apis.ErrorCode.POLICY_VIOLATION), ("compact,delete", 0)])
+def test_delete_records_requires_the_delete_policy_on_a_compacted_topic(env, policy, code):
+    topic = env.topic(config={"cleanup.policy": policy})
+    request = {"topics": [{"name": topic, "partitions": [{"offset": 0}]}], "timeout": 30_000}
+    response = env.connect_to_leader(topic).call(apis.DELETE_RECORDS, request)
+    assert response["topics"][0]["partitions"][0]["error_code"] == code

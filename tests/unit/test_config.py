@@ -82,7 +82,7 @@ def test_cleanup_policies(policy: str, compacted: bool, deleted: bool) -> None:
     assert (config.compacted, config.deleted) == (compacted, deleted)
 
 
-@pytest.mark.parametrize("policy", ["", "compacted", "compact,compact", "compact;delete", "delete,", 1, None])
+@pytest.mark.parametrize("policy", ["compacted", "compact;delete", "delete,", 1, None])
 def test_invalid_cleanup_policy_is_rejected(policy: object) -> None:
     with pytest.raises(ConfigError):
         TopicConfig.parse({"cleanup.policy": policy})

@@ -432,7 +432,8 @@ class AdminCore:
             for code, message in zip(response.errors, response.messages, strict=True):
                 if code:
                     raise from_code(code, message)
-        return [OffsetReset(*key, before.get(key), offset) for key, offset in sorted(after.items())]
+        previous = {key: offset for key, offset in before.items() if offset >= 0}
+        return [OffsetReset(*key, previous.get(key), offset) for key, offset in sorted(after.items())]
 
     async def delete_group(self, group: str) -> None:
         await self._call_group(group, DELETE_GROUP, DeleteGroupRequest(group))
@@ -528,7 +529,9 @@ class AdminCore:
 
         queries = [PartitionQuery(*key, offset, topic_id) for key, (topic_id, _, offset) in offsets.items()]
         outcomes = zip(offsets.values(), await self._ask_available_leaders(queries, send), strict=True)
-        return {key: outcome.timestamp for key, outcome in outcomes if isinstance(outcome, OffsetResult)}
+        return {
+            key: descriptions.found_timestamp(outcome) for key, outcome in outcomes if isinstance(outcome, OffsetResult)
+        }
 
     async def _ask_available_leaders(self, queries: list[PartitionQuery], send: SendQueries[Any]) -> list[Any]:
         """Returns the result of each query, or the reason why there is none after `DESCRIBE_TIMEOUT_S`."""

@@ -20,7 +20,7 @@ from rayqueue.protocol.groups import (
     MemberDescription,
     assigned_partitions,
 )
-from rayqueue.protocol.replica import LogDescription
+from rayqueue.protocol.replica import LogDescription, OffsetResult
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
@@ -29,7 +29,8 @@ INTERNAL_PREFIX = "__"
 Logs = Mapping[tuple[str, int], LogDescription | str]
 # A topic id, a partition and an offset.
 RecordKey = tuple[bytes, int, int]
-# Maps an offset to the timestamp of the first record from there on, or to -1 if there is no such record.
+NO_RECORD = 2**63 - 1  # This time is in the future, so its age counts as zero.
+# Maps an offset to the timestamp of the first record from there on, or to `NO_RECORD` if there is none.
 Timestamps = Mapping[RecordKey, int]
 
 
@@ -582,6 +583,11 @@ def group_topics(
     return [by_name[name] for name in sorted(names) if name in by_name]
 
 
+def found_timestamp(result: OffsetResult) -> int:
+    """Returns the value in `Timestamps` for the leader's result."""
+    return result.timestamp if result.offset >= 0 else NO_RECORD
+
+
 def first_unconsumed(
     group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs
 ) -> dict[tuple[str, int], RecordKey]:
@@ -609,7 +615,7 @@ def describe_group(
         timestamps: The timestamps for the result of `first_unconsumed`, as far as they are known.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset != NO_OFFSET}
+    committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset >= 0}
     owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
     unconsumed = first_unconsumed(group, topics, logs)
     offsets = []
@@ -621,8 +627,8 @@ def describe_group(
             if isinstance(log, str):
                 offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log))
                 continue
-            timestamp = timestamps.get(unconsumed[key]) if key in unconsumed else -1
-            lag_s = None if timestamp is None else 0.0 if timestamp < 0 else max(0, now_ms - timestamp) / 1000
+            timestamp = timestamps.get(unconsumed[key]) if key in unconsumed else NO_RECORD
+            lag_s = None if timestamp is None else max(0, now_ms - timestamp) / 1000
             start, end = log.log_start, log.high_watermark
             offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s))
     members = [_describe_member(member) for member in group.members]

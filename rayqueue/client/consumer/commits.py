@@ -24,7 +24,6 @@ from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Task
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.protocol.groups import (
-    NO_OFFSET,
     OFFSET_COMMIT,
     OFFSET_FETCH,
     CommittedOffset,
@@ -135,7 +134,7 @@ class CommitManager:
         new, fetched = set(response.new_partitions), {}
         for found in response.offsets:
             partition = GroupPartition(found.topic_id, found.partition)
-            offset = None if found.offset == NO_OFFSET else found.offset
+            offset = None if found.offset < 0 else found.offset
             fetched[partition] = FetchedOffset(offset, found.leader_epoch, found.metadata, partition in new)
         return fetched
 

@@ -1061,7 +1061,11 @@ def parse_times(times: PartitionMap[int | datetime] | Sequence[TopicPartition]) 
     """Returns each partition of `offsets_for_times` with its time in milliseconds since the epoch."""
     if isinstance(times, Mapping):
         return [(topic_partition(partition), timestamp_ms(time)) for partition, time in times.items()]
-    return [(partition, timestamp_ms(partition.offset)) for partition in topic_partitions(times)]
+    pairs = [(partition, timestamp_ms(partition.offset)) for partition in topic_partitions(times)]
+    for partition, milliseconds in pairs:
+        if milliseconds < 0:  # A missing offset and the special offsets are negative too.
+            raise ConfigError(f"The offset of {partition!r} is not a time. Pass a dict for a time before 1970.")
+    return pairs
 
 
 def parse_offsets(message: Message | None, offsets: Any) -> list[tuple[str, CommittedOffset]] | None:

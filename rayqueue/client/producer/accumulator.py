@@ -48,6 +48,7 @@ from rayqueue.client.values.serialization import (
     split_by_size,
 )
 from rayqueue.config.clients import ProducerConfig
+from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import COMPRESSION_CODES
 from rayqueue.format.ipc import declared_decompressed_size
@@ -156,7 +157,7 @@ class ProducerTopic:
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.max_batch_size = min(batches, config.buffer_memory // 4)
         codec = settings.get("compression.type", "producer")
-        self.codec: str = config.compression_type if codec == "producer" else codec
+        self.codec: str = config.compression_type if codec == "producer" else STORED_CODECS[codec]
         strategy = config.partitioner if isinstance(config.partitioner, str) else settings.get("partitioner", "default")
         with_leader = [partition.partition for partition in info.partitions if partition.leader_endpoint]
         self.partitioner.configure(strategy, self.partition_count, with_leader)

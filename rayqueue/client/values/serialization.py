@@ -20,7 +20,7 @@ from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.batches import serialize_batch
 from rayqueue.format.column_types import value_offsets
 from rayqueue.format.ipc import wire_crc_of
-from rayqueue.format.schemas import MAX_TIMESTAMP_MS
+from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 
 Serializer = Callable[[Any], bytes | None]
@@ -153,7 +153,7 @@ def timestamp_ms(timestamp: Any) -> int:
         try:
             milliseconds = epoch_ms(timestamp)
         except (OverflowError, ValueError, OSError) as error:  # The platform may not support the year.
-            raise SerializationError(f"The timestamp {timestamp} is not between 1970 and 2255: {error}") from error
+            raise SerializationError(f"The timestamp {timestamp} is not between 1684 and 2255: {error}") from error
     elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, bool):
         milliseconds = int(timestamp)
         if milliseconds in _LIKELY_SECONDS:
@@ -173,10 +173,10 @@ def timestamp_ms(timestamp: Any) -> int:
 
 
 def check_timestamp(milliseconds: int) -> None:
-    """Raises `SerializationError` if a timestamp is outside the years 1970 to 2255."""
-    if not 0 <= milliseconds <= MAX_TIMESTAMP_MS:
+    """Raises `SerializationError` if a timestamp is outside the years 1684 to 2255."""
+    if not MIN_TIMESTAMP_MS <= milliseconds <= MAX_TIMESTAMP_MS:
         raise SerializationError(
-            f"The timestamp {milliseconds} is not between the years 1970 and 2255. Use milliseconds since the epoch."
+            f"The timestamp {milliseconds} is not between the years 1684 and 2255. Use milliseconds since the epoch."
         )
 
 

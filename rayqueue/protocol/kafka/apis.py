@@ -104,6 +104,7 @@ class ErrorCode(enum.IntEnum):
     COORDINATOR_LOAD_IN_PROGRESS = 14
     INVALID_COMMIT_OFFSET_SIZE = 28
     UNSUPPORTED_SASL_MECHANISM = 33
+    POLICY_VIOLATION = 44
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     FETCH_SESSION_ID_NOT_FOUND = 70
     MEMBER_ID_REQUIRED = 79
@@ -112,7 +113,36 @@ class ErrorCode(enum.IntEnum):
     ELECTION_NOT_NEEDED = 84
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     FENCED_MEMBER_EPOCH = 110
+    MISMATCHED_ENDPOINT_TYPE = 114
     UNSUPPORTED_ENDPOINT_TYPE = 115
+
+
+class AclOperation(enum.IntFlag):
+    """The bits with which a response reports what the client may do with a resource (KIP-430)."""
+
+    READ = 1 << 3
+    WRITE = 1 << 4
+    CREATE = 1 << 5
+    DELETE = 1 << 6
+    ALTER = 1 << 7
+    DESCRIBE = 1 << 8
+    CLUSTER_ACTION = 1 << 9
+    DESCRIBE_CONFIGS = 1 << 10
+    ALTER_CONFIGS = 1 << 11
+    IDEMPOTENT_WRITE = 1 << 12
+
+
+# There are no ACLs, so every client may use all operations that apply to a resource.
+_DESCRIBE_AND_CONFIGURE = AclOperation.DESCRIBE | AclOperation.DESCRIBE_CONFIGS | AclOperation.ALTER_CONFIGS
+GROUP_OPERATIONS = _DESCRIBE_AND_CONFIGURE | AclOperation.READ | AclOperation.DELETE
+TOPIC_OPERATIONS = GROUP_OPERATIONS | AclOperation.WRITE | AclOperation.CREATE | AclOperation.ALTER
+CLUSTER_OPERATIONS = (
+    _DESCRIBE_AND_CONFIGURE
+    | AclOperation.CREATE
+    | AclOperation.ALTER
+    | AclOperation.CLUSTER_ACTION
+    | AclOperation.IDEMPOTENT_WRITE
+)
 
 
 class InvalidRequiredAcks(RayQueueError):

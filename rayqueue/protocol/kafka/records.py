@@ -27,7 +27,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.errors import CorruptRecord, InvalidRecord, InvalidTimestamp, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
@@ -39,7 +39,14 @@ from rayqueue.format.batch_header import (
 )
 from rayqueue.format.batches import Entries, Offsets, decode, int64_values, offsets_of
 from rayqueue.format.column_types import validity, value_offsets
-from rayqueue.format.schemas import HEADERS_TYPE, MAX_TIMESTAMP_MS, binary_array, nulls, timestamp_array
+from rayqueue.format.schemas import (
+    HEADERS_TYPE,
+    MAX_TIMESTAMP_MS,
+    MIN_TIMESTAMP_MS,
+    binary_array,
+    nulls,
+    timestamp_array,
+)
 
 MAGIC = 2
 TRANSACTIONAL = 1 << 4
@@ -112,16 +119,16 @@ def read_batch(data: memoryview) -> KafkaBatch:
     """Checks the header and the CRC of the one batch that a produce request has for a partition.
 
     Raises:
-        CorruptRecord: The batch is incomplete or does not match its CRC.
-        InvalidRecord: The data is not exactly one batch of ordinary records in format 2.
+        CorruptRecord: The batch does not match its CRC.
+        InvalidRecord: The data is not exactly one complete batch of ordinary records in format 2.
     """
     if len(data) < _PREFIX.size:
-        raise CorruptRecord(f"{len(data)} bytes are too short for a record batch.")
+        raise InvalidRecord(f"{len(data)} bytes are too short for a record batch.")
     _, length, _, magic, crc = _PREFIX.unpack_from(data)
     if magic != MAGIC:
         raise InvalidRecord(f"Message format {magic} is not supported. Use a client for Kafka 0.11 or later.")
     if not HEADER_SIZE <= _BEFORE_LENGTH + length <= len(data):
-        raise CorruptRecord(f"The record batch declares {length} bytes, but has {len(data) - _BEFORE_LENGTH}.")
+        raise InvalidRecord(f"The record batch declares {length} bytes, but has {len(data) - _BEFORE_LENGTH}.")
     if _BEFORE_LENGTH + length < len(data):
         raise InvalidRecord("A produce request must have exactly one record batch for each partition.")
     if ipc.crc_of(data[_PREFIX.size :]) != crc:
@@ -197,16 +204,18 @@ def _decompress_snappy(payload: memoryview, limit: int) -> bytes | None:
     return bytes(output)
 
 
-def read_records(batch: KafkaBatch, data: bytes, now_ms: int) -> KafkaRecords:
+def read_records(batch: KafkaBatch, data: bytes, now_ms: int, uses_append_time: bool = False) -> KafkaRecords:
     """Splits the uncompressed records of a batch into their fields.
 
     Args:
         batch: The batch.
         data: The result of `decompress`.
-        now_ms: The timestamp for records that have none. Retention would otherwise delete them immediately.
+        now_ms: The timestamp for records that have none, because every row of the log has a time.
+        uses_append_time: Whether the leader's time replaces the timestamps, so that any value is valid.
 
     Raises:
-        InvalidRecord: The lengths are inconsistent, a header key is not UTF-8, or a timestamp is out of range.
+        InvalidRecord: The lengths are inconsistent, or a header key is not UTF-8.
+        InvalidTimestamp: A timestamp is out of range.
         RecordTooLarge: The batch has too many headers.
     """
     try:
@@ -215,10 +224,14 @@ def read_records(batch: KafkaBatch, data: bytes, now_ms: int) -> KafkaRecords:
         raise InvalidRecord("The record batch is shorter than its lengths declare.") from None
     except UnicodeDecodeError:
         raise InvalidRecord("The key of a record header is not valid UTF-8.") from None
+    if uses_append_time:
+        return records._replace(timestamps=[now_ms] * batch.record_count)
     low, high = min(records.timestamps), max(records.timestamps)
-    if low < NO_TIMESTAMP or high > MAX_TIMESTAMP_MS:
-        raise InvalidRecord(f"Timestamps must be between -1 and {MAX_TIMESTAMP_MS} ms, not {low} to {high}.")
-    if low == NO_TIMESTAMP:
+    if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:
+        raise InvalidTimestamp(
+            f"Timestamps must be between {MIN_TIMESTAMP_MS} and {MAX_TIMESTAMP_MS} ms, not {low} to {high}."
+        )
+    if low <= NO_TIMESTAMP:
         return records._replace(timestamps=[now_ms if one == NO_TIMESTAMP else one for one in records.timestamps])
     return records
 
@@ -357,7 +370,10 @@ def read_columns(batch: KafkaBatch, data: bytes) -> KafkaColumns | None:
         return None
     if has_headers or bounds[-1] != len(data) or (header_counts_at + 1 != bounds[1:]).any():
         return None
-    if batch.base_timestamp + int(deltas.min()) < 0 or batch.base_timestamp + int(deltas.max()) > MAX_TIMESTAMP_MS:
+    low, high = batch.base_timestamp + int(deltas.min()), batch.base_timestamp + int(deltas.max())
+    if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:
+        return None
+    if low <= NO_TIMESTAMP and (batch.base_timestamp + deltas == NO_TIMESTAMP).any():
         return None
     return KafkaColumns(
         _gather(data, key_starts, key_lengths),

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, check_topic_name
+from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     ConfigError,
@@ -66,12 +67,15 @@ GROUPS_TOPIC_SETTINGS = {
     "retention.bytes": "-1",
     "retention.records": "-1",
     "message.timestamp.type": "CreateTime",
+    "message.timestamp.before.max.ms": str(INT64_MAX),
     "unclean.leader.election.enable": "false",
 }
 # The settings of an internal topic that an operator may change. The others could delete offsets or reject commits.
 INTERNAL_TOPIC_ALTERABLE_SETTINGS = (
     "flush.messages",
     "flush.ms",
+    "follower.replication.throttled.replicas",
+    "leader.replication.throttled.replicas",
     "max.compaction.lag.ms",
     "min.cleanable.dirty.ratio",
     "min.compaction.lag.ms",

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Mapping
 
 from rayqueue.errors import (
     GroupNotEmpty,
-    OffsetOutOfRange,
     PartitionNotOwned,
     RayQueueError,
     RecordTooLarge,
@@ -72,7 +71,7 @@ def commit_offsets(
     for index, offset in enumerate(request.offsets):
         partition = GroupPartition(offset.topic_id, offset.partition)
         try:
-            _check_offset(offset, max_metadata_bytes)
+            _check_metadata(offset, max_metadata_bytes)
             if check_ownership is not None:
                 check_ownership(partition)
             _check_exists(partition, topics, names)  # A member owns a deleted partition until it releases it.
@@ -91,12 +90,13 @@ def check_committer(group: ConsumerGroup, request: OffsetCommitRequest, names: T
     """Checks a sender that is not a classic member, and returns the check for its partitions if it is a member.
 
     Raises:
-        InvalidGroup: An id is empty or too long.
+        InvalidGroup: An id is too long.
         GroupNotEmpty: The request is not from a member, but the group has members.
         UnknownMember: The sender is no longer a member.
         StaleMemberEpoch: The sender claims an epoch that it was not given.
     """
-    check_id("group id", request.group_id)
+    if request.group_id:  # Old Kafka consumers without a group commit under the empty id.
+        check_id("group id", request.group_id)
     if request.committer_id:
         check_id("committer id", request.committer_id)
     if not request.member_id:
@@ -120,12 +120,10 @@ def _check_member(group: ConsumerGroup, member_id: str) -> None:
         )
 
 
-def _check_offset(offset: CommittedOffset, max_metadata_bytes: int) -> None:
-    if offset.offset < 0:
-        raise OffsetOutOfRange(f"A committed offset must not be negative, but it is {offset.offset}.")
-    if len(offset.metadata.encode()) > max_metadata_bytes:
+def _check_metadata(offset: CommittedOffset, max_metadata_bytes: int) -> None:
+    if len(offset.metadata) > max_metadata_bytes:  # Despite the name of the setting, Kafka counts characters.
         raise RecordTooLarge(
-            f"The metadata of a commit exceeds {max_metadata_bytes} bytes. Shorten it, or raise "
+            f"The metadata of a commit exceeds {max_metadata_bytes} characters. Shorten it, or raise "
             "offset.metadata.max.bytes."
         )
 
@@ -136,11 +134,11 @@ def _check_ownership(
     """Accepts any epoch since the partition was assigned to the member (KIP-1251).
 
     A commit with an earlier epoch is rejected, because another member may have owned the partition in between. A
-    Kafka client with the current epoch may also commit a partition that has no owner, because Kafka allows that.
+    Kafka client with the current epoch may commit any partition, because Kafka allows that.
     """
     current = group.current[request.member_id]
     is_kafka_member = group.members[request.member_id].kafka is not None
-    if is_kafka_member and request.member_epoch == current.member_epoch and partition not in group.owners:
+    if is_kafka_member and request.member_epoch == current.member_epoch:
         return
     assignment_epoch = current.assigned.get(partition, current.revoking.get(partition))
     if assignment_epoch is None or request.member_epoch < assignment_epoch:

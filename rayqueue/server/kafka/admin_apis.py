@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
+import re
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
@@ -18,8 +19,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from rayqueue.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
+from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import Setting, to_text
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import MAX_RECORD_BYTES, NATIVE_SETTINGS, TopicConfig, split_list
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -32,6 +34,7 @@ from rayqueue.errors import (
     RequestTimeout,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
     from_code,
 )
 from rayqueue.net.addresses import format_address
@@ -42,7 +45,7 @@ from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode, broker_of, erro
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
 from rayqueue.server.coordination.topics import topic_size
-from rayqueue.server.kafka.metadata_apis import describe_topic, replica_nodes
+from rayqueue.server.kafka.metadata_apis import describe_topic, missing_topic_code, replica_nodes
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 
 Change = TypeVar("Change", bound=rpc.ChangeResponse | rpc.MetadataResponse)
@@ -60,7 +63,12 @@ _ELECTION_FAILURES = {
     PREFERRED_ELECTION: ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE,
     UNCLEAN_ELECTION: ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE,
 }
-_LIST_SETTINGS = frozenset({"cleanup.policy"})
+_LIST_SETTINGS = frozenset(
+    {"cleanup.policy", "follower.replication.throttled.replicas", "leader.replication.throttled.replicas"}
+)
+_INT32_TEXT = re.compile("[0-9]{1,10}")
+# The types of resource that have settings in Kafka. Loggers, client metrics and groups have none in rayqueue.
+_KAFKA_RESOURCE_TYPES = frozenset({2, 4, 8, 16, 32})
 
 
 class Resource(enum.IntEnum):
@@ -184,7 +192,7 @@ class AdminApis:
         specs = {}
         for name, topic in topics.items():
             try:
-                specs[name] = _topic_spec(topic)
+                specs[name] = _topic_spec(topic, self._config)
             except RayQueueError as error:
                 results[name] = _failure(error)
         try:
@@ -227,8 +235,11 @@ class AdminApis:
                     names[key] = state.topics_by_id[topic_id].name if name is None else name
             ids = {name: topic_id for (_, topic_id), name in names.items() if topic_id != NO_TOPIC_ID}
             native = rpc.DeleteTopicsRequest(list(dict.fromkeys(names.values())), calls.wait_ms, ids)
+            deleted = {
+                name: {"topic_id": state.topics[name].topic_id} for name in names.values() if name in state.topics
+            }
             by_name = await calls.change_topics(rpc.DELETE_TOPICS, native)
-            results |= {key: {"name": name, **by_name[name]} for key, name in names.items()}
+            results |= {key: {"name": name, **(by_name[name] or deleted.get(name, {}))} for key, name in names.items()}
         except RayQueueError as error:
             results = dict.fromkeys(topics, _failure(error)) | results
         _count_failures(request, ((names.get(key) or key[0] or "", result) for key, result in results.items()))
@@ -255,6 +266,7 @@ class AdminApis:
         state, body = self._loader.state, request.body
         cursor = body["cursor"] or {"topic_name": "", "partition_index": 0}
         remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
+        operations = {"topic_authorized_operations": apis.TOPIC_OPERATIONS}
         topics: list[Message] = []
         for name in sorted({topic["name"] for topic in body["topics"]} or state.topics):
             if name < cursor["topic_name"]:
@@ -262,11 +274,11 @@ class AdminApis:
             if not remaining:
                 return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": 0}}
             if (topic := state.topics.get(name)) is None:
-                topics.append({"name": name, "error_code": UnknownTopicOrPartition.code})
+                topics.append({"name": name, "error_code": missing_topic_code(name), **operations})
                 continue
             first = max(0, cursor["partition_index"]) if name == cursor["topic_name"] else 0
             page = topic.partitions[first : first + remaining]
-            topics.append(describe_topic(state, msgspec.structs.replace(topic, partitions=page)))
+            topics.append(describe_topic(state, msgspec.structs.replace(topic, partitions=page)) | operations)
             for entry, partition in zip(topics[-1]["partitions"], page, strict=True):
                 entry |= {
                     "eligible_leader_replicas": replica_nodes(state, partition, partition.elr),
@@ -283,6 +295,8 @@ class AdminApis:
         state = self._loader.state
         names = {Resource.TOPIC: state.topics, Resource.BROKER: [str(node_id(*key)) for key in state.replica_actors]}
         wanted = request.body["resource_types"] or names
+        if not _KAFKA_RESOURCE_TYPES.issuperset(wanted):
+            return {"error_code": UnsupportedVersion.code}
         return {
             "config_resources": [
                 {"resource_type": kind, "resource_name": name}
@@ -317,6 +331,7 @@ class AdminApis:
     def _settings_of(self, kind: int, name: str) -> list[Message]:
         state = self._loader.state
         if kind == Resource.TOPIC:
+            check_topic_name(name)
             topic = _find_topic(state, name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
         if kind != Resource.BROKER:
@@ -343,16 +358,17 @@ class AdminApis:
             (kind, name), entries = _resource_key(resource), _without_repeats(resource["configs"])
             state = await calls.current_state()
             if kind == Resource.TOPIC:
+                check_topic_name(name)
                 topic = _find_topic(state, name)
-                # AlterConfigs removes all overrides that the request lacks.
-                changes = {} if is_incremental else dict.fromkeys(topic.overrides)
-                changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic))
+                # AlterConfigs removes the overrides that the request lacks, except those described as read-only.
+                changes = {} if is_incremental else dict.fromkeys(topic.overrides.keys() - NATIVE_SETTINGS)
+                changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic), self._config)
                 native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, validate_only)
                 return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
             self._settings_of(kind, name)  # Raises an error if the resource does not exist.
             # In Kafka, AlterConfigs keeps the static settings of a broker. Here, it keeps all that the request lacks.
             defaults = effective_configs({}, state.topic_defaults, 1)
-            if changes := _changed_settings(entries, BrokerConfig.find_any, defaults):
+            if changes := _changed_settings(entries, BrokerConfig.find_any, defaults, self._config):
                 cluster_request = rpc.AlterClusterConfigRequest(changes, calls.wait_ms, validate_only)
                 await calls.call(rpc.ALTER_CLUSTER_CONFIG, cluster_request)
             return {}
@@ -504,14 +520,14 @@ def _find_partitions(
     return found
 
 
-def _topic_spec(topic: Message) -> rpc.TopicSpec:
+def _topic_spec(topic: Message, config: BrokerConfig) -> rpc.TopicSpec:
     count, factor = topic["num_partitions"], topic["replication_factor"]
     assignments = sorted(topic["assignments"], key=lambda one: one["partition_index"])
     if assignments and (count, factor) != (-1, -1):
         raise ProtocolError("With assignments, the number of partitions and the replication factor must be -1.")
     if [one["partition_index"] for one in assignments] != list(range(len(assignments))):
         raise InvalidReplicaAssignment("The assigned partitions must have consecutive numbers that start at 0.")
-    configs = {entry["name"]: _value_of(entry) for entry in _without_repeats(topic["configs"])}
+    configs = {entry["name"]: _value_of(entry, config) for entry in topic["configs"]}
     chosen = [_assignment(one["broker_ids"]) for one in assignments]
     return rpc.TopicSpec(topic["name"], count, factor, configs, b"", "", uuid.uuid4().bytes, chosen)
 
@@ -535,22 +551,32 @@ def _without_repeats(entries: list[Message]) -> list[Message]:
     return entries
 
 
-def _value_of(entry: Message) -> str:
-    if entry["value"] is None:
-        raise ConfigError(f"The setting {entry['name']!r} has no value.")
-    return entry["value"]
+def _value_of(entry: Message, config: BrokerConfig) -> str:
+    """Returns the value to store for an entry.
+
+    Kafka accepts any `max.message.bytes`, and the limit for requests then applies first. Native producers check their
+    records against the stored value, so it is lowered to that limit.
+    """
+    name, value = entry["name"], entry["value"]
+    if value is None:
+        raise ConfigError(f"The setting {name!r} has no value.")
+    if KAFKA_TOPIC_DEFAULTS.get(name, name) == "max.message.bytes" and _INT32_TEXT.fullmatch(value):
+        return str(min(int(value), config.socket_request_max_bytes, MAX_RECORD_BYTES))
+    return value
 
 
 def _changed_settings(
-    entries: list[Message], find: Callable[[str], Setting | None], current: Mapping[str, str]
+    entries: list[Message], find: Callable[[str], Setting | None], current: Mapping[str, str], config: BrokerConfig
 ) -> dict[str, str | None]:
     """Converts the entries of a request to new values. `current` has the values that list operations start from."""
     changes: dict[str, str | None] = {}
     for entry in entries:
         name, declared = entry["name"], find(entry["name"])
-        operation = entry.get("config_operation", Operation.DELETE if entry["value"] is None else Operation.SET)
+        operation = entry.get("config_operation", Operation.SET)
+        if entry["value"] is None and operation != Operation.DELETE:
+            raise ProtocolError(f"The setting {name!r} has no value.")
         if operation == Operation.SET:
-            changes[name] = _value_of(entry)
+            changes[name] = _value_of(entry, config)
         elif operation == Operation.DELETE:
             if declared is not None:  # A setting that rayqueue lacks is never set.
                 changes[name] = None
@@ -559,8 +585,7 @@ def _changed_settings(
         elif declared is None or declared.name not in _LIST_SETTINGS:
             raise ConfigError(f"Cannot append to or subtract from the setting {name!r}, which is not a list.")
         else:
-            items = set(current[declared.name].split(","))
-            given = {item.strip() for item in _value_of(entry).split(",")}
+            items, given = set(split_list(current[declared.name])), set(split_list(entry["value"]))
             changes[name] = ",".join(sorted(items | given if operation == Operation.APPEND else items - given))
     return changes
 
@@ -594,7 +619,8 @@ def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: i
     for name, setting in TopicConfig.settings().items():
         values = {source: _kafka_value(name, given[name]) for source, given in sources.items() if name in given}
         entry = _entry(name, _value_type(name, setting.default), values, setting.doc)
-        entries.append(entry | {"value": _kafka_value(name, effective[name])})
+        # MirrorMaker does not copy a read-only setting, so Kafka never receives a name that it would reject.
+        entries.append(entry | {"value": _kafka_value(name, effective[name]), "read_only": name in NATIVE_SETTINGS})
     return entries
 
 

@@ -32,6 +32,8 @@ MAX_WAIT_S = 30.0
 MEMORY_CHECK_INTERVAL_S = 0.5
 MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
+# A request with one of these session epochs is a full fetch, whatever its session id is (KIP-227).
+NO_SESSION_EPOCH, NEW_SESSION_EPOCH = -1, 0
 
 
 @dataclass(slots=True)
@@ -162,7 +164,7 @@ class FetchApi:
 
     async def _fetch(self, request: KafkaRequest) -> Message:
         body = request.body
-        if body.get("session_id", 0) != 0:
+        if body.get("session_epoch", NO_SESSION_EPOCH) not in (NO_SESSION_EPOCH, NEW_SESSION_EPOCH):
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
         distinct: dict[tuple[str | bytes, int], _PartitionFetch] = {}
         async for topic in in_steps(body["topics"]):
@@ -176,7 +178,7 @@ class FetchApi:
         await self._read_until(request, fetches, max_bytes)
         for fetch in fetches:
             fetch.response["records"] = b"".join(fetch.batches)
-        return {"responses": body["topics"]}
+        return {"responses": [topic for topic in body["topics"] if topic["partitions"]]}
 
     async def _read_until(self, request: KafkaRequest, fetches: list[_PartitionFetch], max_bytes: int) -> None:
         """Reads until the response has `min_bytes`, a partition has an error or is full, or the time has passed."""

@@ -23,6 +23,7 @@ from rayqueue.errors import (
     GroupNotFound,
     NotGroupCoordinator,
     PartitionNotOwned,
+    ProtocolError,
     RayQueueError,
     RecordTooLarge,
     RequestTimeout,
@@ -69,6 +70,8 @@ COMMIT_ERRORS = {
     PartitionNotOwned.code: StaleMemberEpoch.code,
     RecordTooLarge.code: ErrorCode.OFFSET_METADATA_TOO_LARGE,
 }
+# Old consumers without a group store offsets under the empty id (KIP-289). That group cannot have members.
+_ALLOW_EMPTY_GROUP_ID = (kafka_groups.KAFKA_COMMIT, rpc.OFFSET_FETCH, rpc.DESCRIBE_GROUP, rpc.DELETE_GROUP)
 
 
 class LocalGroupCoordinator:
@@ -87,7 +90,8 @@ class LocalGroupCoordinator:
 
     async def call(self, api: Api[Any, Response], request: Any, timeout_s: float = REQUEST_TIMEOUT_S) -> Response:
         """Sends a request about the group `request.group_id`, like `call_shard`."""
-        check_id("group id", request.group_id)
+        if request.group_id or api not in _ALLOW_EMPTY_GROUP_ID:
+            check_id("group id", request.group_id)
         topic = self._actor.metadata.state.topics.get(GROUPS_TOPIC)
         if topic is None:
             raise _not_coordinator_error()
@@ -264,6 +268,7 @@ class GroupApis:
 
     async def _consumer_group_heartbeat(self, request: KafkaRequest) -> Message:
         body = request.body
+        _check_heartbeat(body)
         heartbeat = kafka_groups.KafkaHeartbeatRequest(
             group_id=body["group_id"],
             member_id=body["member_id"],
@@ -400,6 +405,7 @@ class GroupApis:
 
     async def _offset_delete(self, request: KafkaRequest) -> Message:
         group_id, topics = request.body["group_id"], request.body["topics"]
+        check_id("group id", group_id)
         group = await self._describe(group_id)
         subscribed = {name for member in group.members for name in member.topics}
         codes, deleted = [], []
@@ -457,11 +463,11 @@ class GroupApis:
         async def describe(group_id: str) -> Message:
             try:
                 group = await self._describe(group_id)
-            except GroupNotFound:
-                if request.version >= DESCRIBE_REPORTS_NOT_FOUND:
-                    raise
-                return {"group_state": "Dead"}
+            except GroupNotFound as error:
+                failure = _error(error) if request.version >= DESCRIBE_REPORTS_NOT_FOUND else {}
+                return {**failure, "group_state": "Dead"}
             return {
+                **_authorized_operations(request),
                 "group_state": CLASSIC_STATES.get(group.state, group.state),
                 "protocol_type": group.protocol_type,
                 "protocol_data": group.assignor if group.state == classic_group.STABLE else "",
@@ -472,10 +478,12 @@ class GroupApis:
 
     async def _consumer_group_describe(self, request: KafkaRequest) -> Message:
         async def describe(group_id: str) -> Message:
+            check_id("group id", group_id)
             group = await self._describe(group_id)
             if group.group_type != CONSUMER_GROUP:  # The client then sends DescribeGroups.
                 raise GroupNotFound(f"Group {group_id!r} is not a consumer group.")
             return {
+                **_authorized_operations(request),
                 "group_state": group.state,
                 "group_epoch": group.group_epoch,
                 "assignment_epoch": group.assignment_epoch,
@@ -495,6 +503,25 @@ class GroupApis:
 
 def _not_coordinator_error() -> NotGroupCoordinator:
     return NotGroupCoordinator("This node is not the coordinator of the group. Look up the coordinator again.")
+
+
+def _check_heartbeat(body: Message) -> None:
+    """Raises `ProtocolError` if a ConsumerGroupHeartbeat request is invalid in any state of the group."""
+    epoch = body["member_epoch"]
+    if not body["group_id"]:
+        raise ProtocolError("The group id is empty.")
+    if epoch < rpc.LEAVE_STATIC_EPOCH:
+        raise ProtocolError(f"The member epoch {epoch} is invalid.")
+    if (
+        epoch == rpc.JOIN_EPOCH
+        and body["subscribed_topic_names"] is None
+        and body.get("subscribed_topic_regex") is None
+    ):
+        raise ProtocolError("A member must send its subscription when it joins.")
+
+
+def _authorized_operations(request: KafkaRequest) -> Message:
+    return {"authorized_operations": apis.GROUP_OPERATIONS} if request.body.get("include_authorized_operations") else {}
 
 
 def _new_member_id(prefix: str) -> str:
@@ -561,7 +588,7 @@ def _describe_consumer_member(member: rpc.MemberDescription) -> Message:
         "instance_id": member.instance_id or None,
         "member_epoch": member.member_epoch,
         "subscribed_topic_names": member.topics,
-        "subscribed_topic_regex": member.regex or None,
+        "subscribed_topic_regex": member.regex,
         "assignment": assignment(member.assigned),
         "target_assignment": assignment(member.target),
         "member_type": CONSUMER_MEMBER_TYPE,

@@ -6,18 +6,20 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError, UnsupportedVersion
 from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import error_code
+from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
-from rayqueue.server.storage.log import Log
 
+# The special timestamps of ListOffsets. A Kafka client therefore cannot search for a time before 1970.
+LATEST_TIMESTAMP = -1
+EARLIEST_TIMESTAMP = -2
 MAX_TIMESTAMP = -3  # Asks for the record with the largest timestamp (KIP-734).
 ALL_RECORDS = -1
 
@@ -56,6 +58,12 @@ class LogApis:
         deadline_s = asyncio.get_running_loop().time() + timeout_s
 
         async def delete(partition: Partition, entry: Message) -> Message:
+            if (
+                partition.config.compacted
+                and not partition.config.deleted
+                and partition.topic.name not in INTERNAL_TOPICS
+            ):
+                return {"error_code": ErrorCode.POLICY_VIOLATION, "low_watermark": -1}
             offset = partition.high_watermark if entry["offset"] == ALL_RECORDS else entry["offset"]
             return {"low_watermark": await partition.delete_records(offset, deadline_s)}
 
@@ -83,7 +91,7 @@ async def _list_offset(partition: Partition, entry: Message) -> Message:
     if timestamp == EARLIEST_TIMESTAMP:
         found = log.start_offset, -1
     elif timestamp == MAX_TIMESTAMP:
-        found = await partition.read_log(partial(_offset_of_largest_timestamp, high_watermark))
+        found = await partition.read_log(lambda log: log.offset_of_largest_timestamp(high_watermark))
     elif timestamp >= 0:
         found = await partition.read_log(lambda log: log.offset_for_timestamp(timestamp, high_watermark))
     else:
@@ -91,14 +99,6 @@ async def _list_offset(partition: Partition, entry: Message) -> Message:
     if found is None:
         return {}
     return {"offset": found[0], "timestamp": found[1], "leader_epoch": partition.epoch_of(found[0])}
-
-
-def _offset_of_largest_timestamp(high_watermark: int, log: Log) -> tuple[int, int] | None:
-    largest = 0
-    for entries in log.entries_from(log.start_offset):
-        committed = entries[(entries["last_offset"] < high_watermark) & (entries["record_count"] > 0)]
-        largest = int(committed["max_timestamp"].max(initial=largest))
-    return log.offset_for_timestamp(largest, high_watermark)
 
 
 async def _offset_for_leader_epoch(partition: Partition, entry: Message) -> Message:

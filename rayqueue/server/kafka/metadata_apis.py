@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, is_topic_name
 from rayqueue.errors import (
     GroupCoordinatorNotAvailable,
     InvalidTopic,
@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 GROUP_KEY_TYPE = 0
 TRANSACTION_KEY_TYPE = 1
 BROKER_ENDPOINT_TYPE = 1
+CONTROLLER_ENDPOINT_TYPE = 2
 
 
 class MetadataApis:
@@ -48,13 +49,15 @@ class MetadataApis:
             keys = sorted(self._loader.state.topics)
         else:
             # Each topic is described once, so that a small request cannot cause a huge response.
-            keys = list(dict.fromkeys(topic["name"] or topic.get("topic_id", NO_TOPIC_ID) for topic in wanted))
+            keys = list(dict.fromkeys(_requested_key(topic) for topic in wanted))
             if request.body.get("allow_auto_topic_creation", True):
                 errors = await self._create_missing([key for key in keys if isinstance(key, str)])
             if missing := [key for key in keys if isinstance(key, str) and key not in self._loader.state.topics]:
                 request.connection.count_missing_topics(missing)
         topics = [await self._describe_requested(key, errors) async for key in in_steps(keys)]
-        return {**_describe_nodes(self._loader.state), "topics": topics}
+        if request.body.get("include_topic_authorized_operations"):
+            topics = [topic | {"topic_authorized_operations": apis.TOPIC_OPERATIONS} for topic in topics]
+        return {**_describe_nodes(self._loader.state), **_cluster_operations(request), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:
         """Creates topics if `auto.create.topics.enable` is set, and returns the error codes of the failures."""
@@ -71,16 +74,18 @@ class MetadataApis:
             partitions = [_describe_partition(state, partition) async for partition in in_steps(topic.partitions)]
             return {**_identify_topic(topic), "partitions": partitions}
         if isinstance(key, str):
-            return {"name": key, "error_code": errors.get(key, UnknownTopicOrPartition.code)}
+            return {"name": key, "error_code": errors.get(key, missing_topic_code(key))}
         return {"topic_id": key, "error_code": UnknownTopicId.code}
 
     def _describe_cluster(self, request: KafkaRequest) -> Message:
-        if request.body.get("endpoint_type", BROKER_ENDPOINT_TYPE) != BROKER_ENDPOINT_TYPE:
+        endpoint_type = request.body.get("endpoint_type", BROKER_ENDPOINT_TYPE)
+        if endpoint_type != BROKER_ENDPOINT_TYPE:
+            is_known = endpoint_type == CONTROLLER_ENDPOINT_TYPE
             return {
-                "error_code": ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
+                "error_code": ErrorCode.MISMATCHED_ENDPOINT_TYPE if is_known else ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
                 "error_message": "The coordinators do not accept Kafka clients. Use bootstrap.servers.",
             }
-        response = _describe_nodes(self._loader.state)
+        response = _describe_nodes(self._loader.state) | _cluster_operations(request)
         response["brokers"] = [{**node, "broker_id": node["node_id"]} for node in response["brokers"]]
         return response
 
@@ -116,12 +121,30 @@ class MetadataApis:
         return {"key": key, **_describe_node(leader)}
 
     async def _init_producer_id(self, request: KafkaRequest) -> Message:
+        if request.body["transactional_id"] == "":
+            return {"error_code": ProtocolError.code, "producer_epoch": -1}
         if request.body["transactional_id"] is not None:
             return {"error_code": ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "producer_epoch": -1}
         try:
             return {"producer_id": await self._cluster.new_producer_id(), "producer_epoch": 0}
         except RayQueueError:  # No coordinator is active, and this error makes the client ask again.
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": -1}
+
+
+def missing_topic_code(name: str) -> int:
+    """Returns the error for a topic that does not exist. Clients wait for a topic only if its name is valid."""
+    return UnknownTopicOrPartition.code if is_topic_name(name) else InvalidTopic.code
+
+
+def _requested_key(topic: Message) -> str | bytes:
+    """Returns the name of a topic in a Metadata request, or its id. A client sends the id with a null or empty name."""
+    topic_id = topic.get("topic_id", NO_TOPIC_ID)
+    return topic["name"] or ("" if topic["name"] == "" and topic_id == NO_TOPIC_ID else topic_id)
+
+
+def _cluster_operations(request: KafkaRequest) -> Message:
+    is_requested = request.body.get("include_cluster_authorized_operations")
+    return {"cluster_authorized_operations": apis.CLUSTER_OPERATIONS} if is_requested else {}
 
 
 def replica_nodes(state: ClusterState, partition: PartitionRecord, broker_ids: list[int]) -> list[int]:

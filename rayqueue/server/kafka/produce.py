@@ -12,6 +12,7 @@ from functools import partial
 
 import pyarrow as pa
 
+from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
@@ -32,8 +33,6 @@ from rayqueue.server.kafka.partitions import LocalPartitions, json_codec, topic_
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 
-# Arrow can store only lz4 and zstd, so each other codec is replaced by the one with a similar speed and ratio.
-STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
 WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
@@ -175,7 +174,8 @@ class ProduceApi:
 
 def _parse(append: _Append, data: bytes, now_ms: int) -> KafkaRecords | KafkaColumns:
     columns = None if append.topic.typed else records.read_columns(append.source, data)
-    return columns or records.read_records(append.source, data, now_ms)
+    uses_append_time = append.partition.config.message_timestamp_type == "LogAppendTime"
+    return columns or records.read_records(append.source, data, now_ms, uses_append_time)
 
 
 def _to_columns(append: _Append, parsed: KafkaRecords | KafkaColumns) -> list[pa.Array]:
@@ -192,8 +192,7 @@ def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) ->
     """Returns the description and the Arrow message of a batch whose uncompressed records have `size` bytes."""
     topic, source, count = append.topic, append.source, append.source.record_count
     codec = append.partition.config.compression_type
-    if codec == "producer":
-        codec = STORED_CODECS[source.codec]
+    codec = STORED_CODECS[source.codec if codec == "producer" else codec]
     message: Buffer
     if (
         isinstance(parsed, KafkaRecords)

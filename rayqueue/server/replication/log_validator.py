@@ -21,13 +21,20 @@ import pyarrow as pa
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RecordTooLarge, SchemaMismatch
+from rayqueue.errors import (
+    CorruptRecord,
+    InvalidRecord,
+    InvalidTimestamp,
+    ProtocolError,
+    RecordTooLarge,
+    SchemaMismatch,
+)
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
 from rayqueue.format.batches import int64_values
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.row_sizes import row_sizes
-from rayqueue.format.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, declared_type
+from rayqueue.format.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS, declared_type
 from rayqueue.protocol.replica import ProduceBatch
 
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
@@ -81,7 +88,8 @@ class LogValidator:
         Raises:
             CorruptRecord: The CRC does not match, or the message is malformed.
             SchemaMismatch: The batch is not a valid record batch of the topic's schema.
-            InvalidRecord: A timestamp is too far in the future, or a record for a compacted topic has no key.
+            InvalidRecord: A record for a compacted topic has no key.
+            InvalidTimestamp: A timestamp is out of range, or too far from the leader's clock.
             RecordTooLarge: A record or the decompressed batch is too large.
             ProtocolError: The request does not describe the batch correctly.
         """
@@ -125,15 +133,9 @@ class LogValidator:
             raise _attributes_error(batch, codec)
         if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
             raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
-        if low < 0 or high > MAX_TIMESTAMP_MS:
-            raise ProtocolError(f"Timestamps must be between 0 and {MAX_TIMESTAMP_MS} ms, not {low} to {high}.")
         if low != batch.min_timestamp or high != batch.max_timestamp:
             raise ProtocolError(f"The batch has timestamps from {low} to {high}, but the request declares others.")
-        if high - now_ms > config.message_timestamp_after_max_ms and config.message_timestamp_type == "CreateTime":
-            raise InvalidRecord(
-                f"The timestamp {high} is {high - now_ms} ms ahead of the broker's clock. Correct the timestamp, or "
-                f"raise the topic's message.timestamp.after.max.ms ({config.message_timestamp_after_max_ms})."
-            )
+        _check_timestamps(low, high, config, now_ms)
         if null_keys and "compact" in config.cleanup_policy:
             raise InvalidRecord(
                 f"{null_keys} of {rows} records have no key, but the topic is compacted "
@@ -197,6 +199,26 @@ class LogValidator:
             except (ValueError, pa.ArrowException) as error:
                 raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
         return records
+
+
+def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:
+    """Checks the smallest and the largest timestamp of a batch."""
+    if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:
+        raise InvalidTimestamp(
+            f"Timestamps must be between {MIN_TIMESTAMP_MS} and {MAX_TIMESTAMP_MS} ms, not {low} to {high}."
+        )
+    if config.message_timestamp_type != "CreateTime":
+        return
+    if high - now_ms > config.message_timestamp_after_max_ms:
+        raise InvalidTimestamp(
+            f"The timestamp {high} is {high - now_ms} ms ahead of the broker's clock. Correct the timestamp, or "
+            f"raise the topic's message.timestamp.after.max.ms ({config.message_timestamp_after_max_ms})."
+        )
+    if now_ms - low > config.message_timestamp_before_max_ms:
+        raise InvalidTimestamp(
+            f"The timestamp {low} is {now_ms - low} ms behind the broker's clock. Correct the timestamp, or raise "
+            f"the topic's message.timestamp.before.max.ms ({config.message_timestamp_before_max_ms})."
+        )
 
 
 def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:

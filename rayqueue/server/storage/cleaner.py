@@ -16,6 +16,9 @@ A tombstone is removed in two steps. The first pass gives its batch a delete hor
 future, and a pass after that time removes it (KIP-534). A leader also keeps the tombstones that a connected follower
 has yet to copy, because that follower would otherwise have to start again.
 
+The last committed record always remains, even if it is a tombstone, as in Kafka. A consumer that is behind the high
+watermark therefore receives a record. Some Kafka clients lose their position after a response without any.
+
 The cleaner holds the log's lock only to create, swap and remove files. Each time it takes the lock, it checks that the
 log has not been truncated or closed. Other operations therefore never wait for a pass to end.
 """
@@ -337,9 +340,9 @@ class LogCleaner:
         """
         if not log.config.compacted:
             return False
-        cleaning = _Cleaning(self, log, key_columns, now_ms, producer_ids, tombstone_limit)
+        cleaning = _Cleaning(self, log, key_columns, now_ms, high_watermark, producer_ids, tombstone_limit)
         try:
-            cleaning.run(high_watermark)
+            cleaning.run()
         except (_Interrupted, OffsetOutOfRange):
             logger.debug("Stopped compacting the log in %s because it changed.", log.directory)
         except StorageError:
@@ -400,6 +403,7 @@ class _Cleaning:
         log: Log,
         columns: KeyColumns,
         now_ms: int,
+        high_watermark: int,
         producer_ids: Collection[int] | None,
         tombstone_limit: int,
     ) -> None:
@@ -409,6 +413,7 @@ class _Cleaning:
         self._generation = log.generation
         self._columns = columns
         self._now_ms = now_ms
+        self._high_watermark = high_watermark
         self._producer_ids = producer_ids
         self._tombstone_limit = tombstone_limit
         # The state of the current pass.
@@ -416,10 +421,10 @@ class _Cleaning:
         self._end = 0
         self._last_batches = np.empty(0, np.int64)
 
-    def run(self, high_watermark: int) -> None:
+    def run(self) -> None:
         log = self._log
         with self._locked():
-            segments = _cleanable_segments(log, high_watermark)
+            segments = _cleanable_segments(log, self._high_watermark)
         for segment in segments:
             log.with_segment(segment.next_offset - 1, Segment.load_timestamps)
         end = _cleaning_end(log, segments, self._now_ms, self._tombstone_limit)
@@ -519,6 +524,7 @@ class _Cleaning:
         keys = hash_keys(pa.concat_arrays(key_arrays), self._cleaner.seed)
         values = [table.column(name) for name in columns.values]
         is_tombstone = keys.has_key & (bool(values) and all(column.null_count for column in values))
+        is_tombstone &= offsets != self._high_watermark - 1  # A later pass starts the horizon of the last record.
         for column in values:
             if is_tombstone.any():
                 is_tombstone &= ~np.concatenate([_is_valid(array) for array in column.chunks])

@@ -729,6 +729,42 @@ class Log:
                 result, start = self.with_segment(start, search)
         return result
 
+    def offset_of_largest_timestamp(self, limit: int) -> tuple[int, int] | None:
+        """Returns the offset and the timestamp of the first record with the largest timestamp, or None (KIP-734).
+
+        The index has only an upper bound for each batch, because deletion and compaction remove records from batches.
+        The search therefore reads batches in the order of their bounds, until no other one can have a better record.
+
+        Args:
+            limit: Only batches that end below this offset are considered.
+
+        Raises:
+            CorruptRecord: A batch that had to be read is corrupt.
+        """
+
+        def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
+            found, next_offset = best, segment.next_offset
+            for entries in segment.entry_blocks(segment.find_row(start)):
+                entries = entries[(entries["last_offset"] < limit) & (entries["record_count"] > 0)]
+                for row in np.argsort(-entries["max_timestamp"], kind="stable"):
+                    base = int(entries["base_offset"][row])
+                    if found is not None and (int(entries["max_timestamp"][row]), -base) <= found:
+                        break
+                    offsets, timestamps = self._read_timestamps(segment, base)
+                    if len(rows := np.flatnonzero(offsets >= start)):
+                        largest = rows[timestamps[rows].argmax()]
+                        candidate = int(timestamps[largest]), -int(offsets[largest])
+                        found = max(candidate, found or candidate)
+            return found, next_offset
+
+        self.check_open()
+        start = 0
+        best: tuple[int, int] | None = None  # The timestamp and the negated offset, so the better record is larger.
+        while (start := max(start, self.start_offset)) < min(limit, self.end_offset):
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                best, start = self.with_segment(start, search)
+        return None if best is None else (-best[1], best[0])
+
     def timestamp_for_offset(self, offset: int, limit: int) -> tuple[int, int] | None:
         """Returns the offset and the timestamp of the first record from `offset` up to `limit`, or None.
 

@@ -36,7 +36,8 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
     """Returns the offset below which retention deletes the records, and the reason.
 
     A segment or a batch expires when its newest record is older than `retention.ms`, or when the rest of the log
-    satisfies a size or record limit.
+    satisfies a size or record limit. As in Kafka, a timestamp before 1970 does not count. A segment that has no others
+    is as old as its last write.
 
     Args:
         log: The log.
@@ -70,7 +71,7 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
         if expire(_Span(next_offset, size, _newest_timestamp(log, segment) if has_age else now_ms)):
             continue
         if by_batch:
-            for batch in _batches(log, start):
+            for batch in _batches(log, start, now_ms):
                 if batch.next_offset > next_offset or not expire(batch):
                     break
         break
@@ -89,18 +90,22 @@ def _exceeded_limit(config: TopicConfig, later_bytes: int, later_records: int, a
 
 
 def _newest_timestamp(log: Log, segment: Segment) -> int:
+    def read(current: Segment) -> int:
+        largest = current.load_timestamps().largest
+        return largest if largest >= 0 else current.last_write_ms()
+
     try:
-        return log.with_segment(segment.next_offset - 1, Segment.load_timestamps).largest
+        return log.with_segment(segment.next_offset - 1, read)
     except CorruptRecord:
         # An unreadable segment must still expire. It is not newer than the start of the segment after it.
         later = [one.created_ms for one in log.segments if one.base_offset > segment.base_offset]
         return later[0] if later else segment.created_ms + log.config.segment_ms
 
 
-def _batches(log: Log, offset: int) -> Iterator[_Span]:
+def _batches(log: Log, offset: int, now_ms: int) -> Iterator[_Span]:
     """Yields the batches from the one that contains `offset`. The first includes all earlier bytes of its segment."""
     counted_bytes = 0
     for entries in log.entries_from(offset):
         for last_offset, position, length, timestamp in entries[_BATCH_FIELDS].tolist():
-            yield _Span(last_offset + 1, position + length - counted_bytes, timestamp)
+            yield _Span(last_offset + 1, position + length - counted_bytes, timestamp if timestamp >= 0 else now_ms)
             counted_bytes = position + length

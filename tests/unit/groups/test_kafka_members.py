@@ -149,15 +149,15 @@ def test_static_member_is_replaced_only_after_it_has_stopped(shard):
     assert sorted(KafkaMember(shard, "new", "one").assignment + b.assignment) == old.assignment
 
 
-def test_commit_needs_the_partition_or_the_current_epoch_and_a_partition_without_an_owner(shard):
+def test_commit_needs_the_partition_or_the_current_epoch(shard):
     a = KafkaMember(shard, "a")
     first_epoch, b = a.epoch, KafkaMember(shard, "b")
     a.heartbeat()
     a.acknowledge()
     b.heartbeat()
     unowned = GroupPartition(topic_id("other"), 0)
-    assert a.commit(a.assignment[0], first_epoch) == a.commit(unowned) == OK
-    assert a.commit(b.assignment[0]) == a.commit(unowned, first_epoch) == PartitionNotOwned.code
+    assert a.commit(a.assignment[0], first_epoch) == a.commit(unowned) == a.commit(b.assignment[0]) == OK
+    assert a.commit(b.assignment[0], first_epoch) == a.commit(unowned, first_epoch) == PartitionNotOwned.code
     with pytest.raises(StaleMemberEpoch):
         a.commit(a.assignment[0], a.epoch + 1)
 

@@ -58,9 +58,9 @@ def test_each_offset_of_a_request_has_its_own_result():
         CommittedOffset(T, 1, 5, metadata="x" * 4_097),
     ]
     response = shard.call(OffsetCommitRequest("g", "a", member.epoch, offsets))
-    assert response.errors == [OK, NOT_OWNED, NOT_OWNED, errors.OffsetOutOfRange.code, errors.RecordTooLarge.code]
-    assert [bool(message) for message in response.messages] == [False, True, True, True, True]
-    assert shard.offsets() == {("t", 0): 5}
+    assert response.errors == [OK, NOT_OWNED, NOT_OWNED, OK, errors.RecordTooLarge.code]
+    assert [bool(message) for message in response.messages] == [False, True, True, False, True]
+    assert shard.offsets() == {("t", 0): 5, ("t", 1): -5}
 
 
 def test_member_can_commit_a_partition_until_it_releases_it():
@@ -120,7 +120,7 @@ def test_invalid_ids_are_rejected():
     with pytest.raises(errors.UnknownMember):
         shard.call(OffsetFetchRequest("g", None, "unknown"))
     with pytest.raises(errors.InvalidGroup):
-        shard.set_offsets({"t": 5}, group_id="")
+        shard.set_offsets({"t": 5}, group_id="g" * 250)
 
 
 # Expiration

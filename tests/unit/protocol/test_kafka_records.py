@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
-from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS
+from rayqueue.errors import CorruptRecord, InvalidRecord, InvalidTimestamp, RecordTooLarge
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.records import RecordRun
 from tests.kafka.support import build_batch, parse_batches, parse_records, replace_payload
@@ -24,7 +24,8 @@ LIMIT = 1 << 20
 
 blobs = st.none() | st.binary(max_size=8) | st.sampled_from([63, 64, 8191, 8192]).map(bytes)
 headers = st.lists(st.tuples(st.text(max_size=4), blobs), max_size=3)
-rows = st.lists(st.tuples(blobs, blobs, headers, st.integers(0, MAX_TIMESTAMP_MS)), min_size=1, max_size=20)
+times = st.integers(MIN_TIMESTAMP_MS, -2) | st.integers(0, MAX_TIMESTAMP_MS)  # -1 means that there is none.
+rows = st.lists(st.tuples(blobs, blobs, headers, times), min_size=1, max_size=20)
 
 
 def read(data: bytes, limit: int = LIMIT) -> records.KafkaRecords:
@@ -138,8 +139,8 @@ def test_compressed_batch_is_read_up_to_the_limit(codec):
 @pytest.mark.parametrize(
     ("data", "error"),
     [
-        (b"", CorruptRecord),
-        (build_batch([b"v"])[:-1], CorruptRecord),
+        (b"", InvalidRecord),
+        (build_batch([b"v"])[:-1], InvalidRecord),
         (build_batch([b"v"])[:-1] + b"\x01", CorruptRecord),
         (build_batch([b"v"]) * 2, InvalidRecord),
         (build_batch([b"v"])[:16] + b"\x01" + build_batch([b"v"])[17:], InvalidRecord),
@@ -151,8 +152,8 @@ def test_compressed_batch_is_read_up_to_the_limit(codec):
         (replace_payload(build_batch([b"v"]), attributes=1), CorruptRecord),
         (replace_payload(build_batch([b"v"], headers=[("ab", b"")]).replace(b"ab", b"\xff\xfe")), InvalidRecord),
         (build_batch([b"v"], producer=(1, 0, -1)), InvalidRecord),
-        (build_batch([b"v"], timestamp=-2), InvalidRecord),
-        (build_batch([b"v"], timestamp=MAX_TIMESTAMP_MS + 1), InvalidRecord),
+        (build_batch([b"v"], timestamp=MIN_TIMESTAMP_MS - 1), InvalidTimestamp),
+        (build_batch([b"v"], timestamp=MAX_TIMESTAMP_MS + 1), InvalidTimestamp),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )

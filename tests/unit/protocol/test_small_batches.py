@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import BatchHeader
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, TIMESTAMP_TYPE
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS, TIMESTAMP_TYPE
 from rayqueue.format.small_batches import (
     READ_PAIRS_MAX,
     READ_RECORDS_MAX,
@@ -26,7 +26,7 @@ from rayqueue.format.small_batches import (
 
 BINARY = st.one_of(st.none(), st.just(b""), st.binary(max_size=40), st.binary(min_size=500, max_size=600))
 HEADERS = st.one_of(st.none(), st.lists(st.tuples(st.text(max_size=9), BINARY), max_size=3))
-RECORD = st.tuples(BINARY, BINARY, HEADERS, st.integers(0, MAX_TIMESTAMP_MS))
+RECORD = st.tuples(BINARY, BINARY, HEADERS, st.integers(MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS))
 Columns = tuple[Any, list[Any], Any, list[int]]
 
 

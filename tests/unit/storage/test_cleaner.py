@@ -169,6 +169,30 @@ def test_tombstones_from_the_limit_on_do_not_expire(directory: Path) -> None:
     assert (list(read_all(log)), log.tombstone_horizon) == ([1, 2], 1)
 
 
+def test_last_committed_record_remains_until_another_one_follows(directory: Path) -> None:
+    log = compacted_log(directory)
+    write_segment(log, (b"first", None), (b"last", b"v"), (b"last", None))
+    for now_ms in (1000, 2000, 3000):
+        clean(log, now_ms, high_watermark=3)
+    assert list(read_all(log)) == [2] and not needs_cleaning(log, 9000)
+
+    write_segment(log, (b"other", b"v"))
+    for now_ms in (4000, 5000):
+        clean(log, now_ms, high_watermark=4)
+    assert list(read_all(log)) == [3]
+
+
+def test_largest_timestamp_ignores_a_record_that_compaction_has_removed(directory: Path) -> None:
+    log = compacted_log(directory)
+    write_segment(log, (b"a", b"old"), now_ms=9000)
+    write_segment(log, (b"b", b"v"), (b"c", b"v"), now_ms=2000)
+    write_segment(log, (b"a", b"new"), now_ms=1000)
+    assert log.offset_of_largest_timestamp(NO_LIMIT) == (0, 9000)
+    clean(log)
+    assert log.offset_of_largest_timestamp(NO_LIMIT) == (1, 2000)
+    assert log.offset_of_largest_timestamp(1) is None
+
+
 def test_last_batch_of_a_known_producer_keeps_its_header(directory: Path) -> None:
     log = compacted_log(directory)
     for producer in (7, 7, 8, -1):
@@ -242,7 +266,7 @@ def test_typed_topic_is_compacted_by_its_key_column(directory: Path, key_type: p
     log.append([ipc.to_log_batch(encode_batch(rows), BatchHeader(0, 4, 5, 0, -1, -1, -1, 0, 0, 0, 0))], 0)
     log.roll_if_due(NO_LIMIT)
     for now_ms, offsets in ((0, [2, 3, 4]), (100, [2, 3])):
-        LogCleaner(1 << 20, None, (1, 2)).clean(log, columns, now_ms, 5, None)
+        LogCleaner(1 << 20, None, (1, 2)).clean(log, columns, now_ms, NO_LIMIT, None)
         found = log.read(0, NO_LIMIT, NO_LIMIT)
         (left,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), schema)
         assert left["offset"].to_pylist() == offsets and left.drop_columns("offset").equals(rows.take(offsets))

@@ -17,8 +17,9 @@ export async function loadRangeFields(signal) {
   const partitions = Array.from({ length: partitionCounts.get(topic) ?? 0 }, (_, index) => [index, index]);
   const offset = (name) => input(name, { type: "number", min: 0, value: current[name] });
   const time = (name) => {
-    const ms = Number(current[name]);
-    return input(name, { type: "datetime-local", step: 1, value: ms > 0 && format.localTime(ms).slice(0, 19) });
+    const ms = Number.parseInt(current[name], 10);
+    const value = !Number.isNaN(ms) && format.localTime(ms).slice(0, 19);
+    return input(name, { type: "datetime-local", step: 1, value });
   };
   const fields = [
     field("Topic", select("topic", names, topic, { onchange })),
