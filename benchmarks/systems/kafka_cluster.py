@@ -173,6 +173,32 @@ def start_kafka(nodes: list[Node], brokers: int, cache_dir: Path) -> Iterator[Ka
         yield system
 
 
+@contextlib.contextmanager
+def local_kafka(directory: Path, cache_dir: Path, settings: Settings) -> Iterator[int]:
+    """Runs one broker with Kafka's defaults and `settings` on this machine, without Ray, and yields its port."""
+    port, controller_port = _reserve_port("127.0.0.1"), _reserve_port("127.0.0.1")
+    identity = {
+        "process.roles": "broker,controller",
+        "controller.listener.names": "CONTROLLER",
+        "node.id": 0,
+        "controller.quorum.voters": f"0@127.0.0.1:{controller_port}",
+        "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
+        "log.dirs": directory / "data",
+    }
+
+    def is_listening() -> bool:
+        _check_running(directory)
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    try:
+        _start_broker(directory, {**identity, **settings}, uuid.uuid4(), cache_dir)
+        wait_until(is_listening, "Kafka to start", timeout=180)
+        yield port
+    finally:
+        _kill_broker(directory)
+
+
 # The rest of this module runs on the broker's node, in the process behind `Node.run`.
 
 _reserved_ports: list[socket.socket] = []

@@ -1,0 +1,123 @@
+"""Sends the same raw requests to Apache Kafka and to rayqueue, and compares the responses."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from benchmarks.systems.kafka_cluster import local_kafka
+from rayqueue.protocol.kafka import apis
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import TIMEOUT
+from tests.compat import install
+from tests.compat.peer import Peer
+from tests.compat.probes import PROBES
+
+pytestmark = pytest.mark.compat
+
+Address = tuple[str, int]
+
+SETTINGS = {
+    "auto.create.topics.enable": "false",
+    "group.initial.rebalance.delay.ms": 0,
+    "offsets.topic.num.partitions": 1,
+}
+
+ACCEPTED = "rayqueue serves a request that Kafka rejects."
+EMPTY_GROUP = "A group without members and offsets is removed immediately, and its former members can rejoin."
+ID_LENGTH = "A group id has at most 249 characters."
+# The probes whose responses differ. `docs/reference/kafka-protocol.md` describes each reason.
+DIFFERENCES = {
+    "produce: base offset": ACCEPTED,
+    "produce: first sequence is not 0": "Such a batch of an unknown producer is accepted only when it is retried.",
+    "fetch: diverged log": "Only Kafka's followers send the last fetched epoch, so it is ignored.",
+    "log: largest timestamp in an old version": ACCEPTED,
+    "log: offsets of a repeated partition": ACCEPTED,
+    "offsets: long group id": ID_LENGTH,
+    "offsets: generation in a missing group": EMPTY_GROUP,
+    "offsets: group after its last offset": EMPTY_GROUP,
+    "offsets: fetch by an unknown member": ACCEPTED,
+    "classic groups: long group id": ID_LENGTH,
+    "classic groups: short session timeout": ACCEPTED,
+    "consumer groups: join with a rack": "The racks of consumers are ignored.",
+    "consumer groups: empty member id": ACCEPTED,
+    "consumer groups: no rebalance timeout": ACCEPTED,
+    "consumer groups: missing group": EMPTY_GROUP,
+    "consumer groups: unknown member leaves": ACCEPTED,
+    "consumer groups: dynamic member leaves temporarily": ACCEPTED,
+    "consumer groups: classic member joins": "A group has one protocol at a time.",
+    "consumer groups: describe as a classic group": ACCEPTED,
+    "topics: colliding names": ACCEPTED,
+    "settings: max.message.bytes=2147483647": "The value is lowered to socket.request.max.bytes.",
+    "settings: min.insync.replicas=2": "min.insync.replicas cannot exceed the replication factor.",
+    "settings: default of max.message.bytes": "The limit does not include Kafka's 12 bytes of framing.",
+    "settings: default of min.insync.replicas": "The default depends on the replication factor.",
+    "settings: unknown operation": "Kafka reports an internal error, and rayqueue an invalid request.",
+    "settings: replication throttle": "Replication quotas are missing.",
+}
+
+
+def wait_for_coordinators(address: Address) -> Address:
+    """Waits until a server can manage groups and allocate producer ids, and returns its address."""
+    with closing(Peer(*address, "")) as peer:
+
+        def is_ready() -> bool:
+            responses = [
+                peer.call(apis.FIND_COORDINATOR, 0, key="a"),
+                peer.call(apis.OFFSET_FETCH, 7, group_id="a", topics=None),
+                peer.call(apis.INIT_PRODUCER_ID, transactional_id=None),
+            ]
+            return not any(response["error_code"] for response in responses)
+
+        wait_until(is_ready, TIMEOUT, "the coordinators")
+    return address
+
+
+@pytest.fixture(scope="module")
+def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
+    install.java()
+    settings = {**SETTINGS, "offsets.topic.replication.factor": 1}
+    with local_kafka(tmp_path_factory.mktemp("kafka") / "broker", install.CACHE_DIR, settings) as port:
+        yield wait_for_coordinators(("127.0.0.1", port))
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
+    """The only Kafka node of a rayqueue cluster."""
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=SETTINGS) as cluster:
+        host, port = cluster.bootstrap_servers.split(":")
+        with closing(Peer(host, int(port), "")) as peer:
+            (found,) = peer.call(apis.METADATA, topics=[])["brokers"]
+        yield wait_for_coordinators((found["host"], found["port"]))
+
+
+@pytest.fixture(autouse=True)
+def no_server_exception(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Replaces the fixture that reads the logs of actors, because these servers run in the test's process."""
+    yield
+    assert not [record for record in caplog.get_records("call") if record.exc_info]
+
+
+@pytest.mark.parametrize("probe", PROBES)
+def test_responses_match_kafka_unless_the_difference_is_known(kafka: Address, node: Address, probe: str) -> None:
+    name = f"probe{uuid.uuid4().hex[:10]}"
+
+    def run(address: Address) -> list[Any]:
+        with closing(Peer(*address, name)) as peer:
+            PROBES[probe](peer)
+            return peer.responses
+
+    expected, actual = run(kafka), run(node)
+    assert expected
+    if probe in DIFFERENCES:
+        assert actual != expected, "The difference is gone. Remove it from DIFFERENCES and from the documentation."
+    else:
+        assert actual == expected
+
+
+def test_every_known_difference_names_a_probe() -> None:
+    assert DIFFERENCES.keys() <= PROBES.keys()
