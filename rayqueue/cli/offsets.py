@@ -14,7 +14,6 @@ from rayqueue.cli import output
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.config.settings import parse_duration
 from rayqueue.errors import OffsetOutOfRange
-from rayqueue.format.schemas import MIN_TIMESTAMP_MS
 from rayqueue.types import TopicPartition, Watermarks
 
 
@@ -85,7 +84,7 @@ def _parse_time(text: str) -> int:
     """Convert a duration before now, an ISO 8601 time or a Unix time in milliseconds to milliseconds since 1970."""
     try:
         if text.startswith("-"):
-            return max(MIN_TIMESTAMP_MS, int(time.time() * 1000) - parse_duration(text[1:]))
+            return int(time.time() * 1000) - parse_duration(text[1:])
         if text.isdecimal() and len(text) > 8:  # Eight digits are a date such as 20260131.
             return int(text)
         return epoch_ms(datetime.fromisoformat(text.upper()))

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import INT64_MAX, merge, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
-from rayqueue.format.schemas import MIN_TIMESTAMP_MS
+from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 
 V = TypeVar("V")
@@ -201,12 +201,10 @@ def epoch_ms(value: datetime) -> int:
 def timestamp_ms(value: Any) -> int:
     """Converts the time of a search to milliseconds since the epoch.
 
-    A time before the earliest possible timestamp becomes that timestamp, so the result is never a special value.
-
     Raises:
-        ConfigError: The value is neither a datetime nor an integer.
+        ConfigError: The value has another type, or is out of range.
     """
     ms = epoch_ms(value) if isinstance(value, datetime) else as_int64(value)
-    if ms is None:
+    if ms is None or ms <= LATEST_TIMESTAMP:
         raise ConfigError(f"A time must be a datetime or an integer in milliseconds since the epoch, not {value!r}.")
-    return max(ms, MIN_TIMESTAMP_MS)
+    return ms

@@ -68,7 +68,7 @@ def test_invalid_arguments_are_rejected_and_nothing_is_sent(env: Env):
         (errors.SerializationError, {"headers": [("a",)]}),
         (errors.SerializationError, {"headers": {"a": 5}}),
         (errors.SerializationError, {"timestamp": "now"}),
-        (errors.SerializationError, {"timestamp": -1}),
+        (errors.SerializationError, {"timestamp": -(10**13)}),
         (errors.UnknownTopicOrPartition, {"partition": -1}),
         (errors.UnknownTopicOrPartition, {"partition": False}),
         (TypeError, {"on_delivery": 5}),
@@ -76,7 +76,7 @@ def test_invalid_arguments_are_rejected_and_nothing_is_sent(env: Env):
     ]:
         with pytest.raises(error):
             producer.produce(**{"topic": topic, "value": b"v", **arguments})
-    for timestamp in (-1, 10**13):
+    for timestamp in (-(10**13), 10**13):
         with pytest.raises(errors.SerializationError):
             producer.produce_batch(topic, pa.table({"value": [b"v", b"w"], "timestamp": [None, timestamp]}))
     for method in (producer.flush, producer.close):

@@ -46,7 +46,7 @@ def test_search_and_lag_work_before_1970(env):
     for timestamp in (MOON_LANDING_MS, -3, -2, -1):
         env.fill(topic, 1, timestamp=timestamp)
     consumer, partition = env.consumer(), TopicPartition(topic, 0)
-    found = [consumer.offsets_for_times({partition: at})[partition] for at in (-(2**63), MOON_LANDING, -2, -1, 0)]
+    found = [consumer.offsets_for_times({partition: at})[partition] for at in (-(10**15), MOON_LANDING, -2, -1, 0)]
     assert [one and one.offset for one in found] == [0, 0, 2, 3, None]
     with pytest.raises(ConfigError):
         consumer.offsets_for_times([partition])

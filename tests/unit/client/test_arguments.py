@@ -86,7 +86,8 @@ def test_timestamps() -> None:
     assert timestamp_ms(datetime(2026, 1, 1, tzinfo=UTC)) == 1_767_225_600_000
     assert timestamp_ms(pd.Timestamp("2026-01-01")) == 1_767_225_600_000
     assert timestamp_ms(5) == 5
-    for bad in (-1, 1.5, "2026-01-01", True):
+    assert timestamp_ms(-1) == -1
+    for bad in (1 - 2**63, 1.5, "2026-01-01", True):
         with pytest.raises(ConfigError):
             timestamp_ms(bad)
 
