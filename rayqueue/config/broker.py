@@ -204,7 +204,7 @@ class BrokerConfig(Config, kind="broker"):
         256 * 1024 * 1024,
         byte_size(1 << 20),
         "Memory of each process for the requests and the responses of clients, in bytes. Each direction has half of "
-        "it. When a half is used, large requests or fetches wait, and clients that have stalled are disconnected.",
+        "it. When a half is used, large requests wait or fetches shrink, and stalled clients are disconnected.",
     )
     fetch_max_bytes: int = setting(
         4 * 1024 * 1024, byte_size(1024), "Maximum size of one response to a consumer, in bytes."

@@ -6,7 +6,7 @@ that do not read cannot block producers.
 
 * While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. Incomplete requests
   could fill the budget and then wait for each other, so one connection at a time may finish its request.
-* While the responses exceed their budget, fetches wait before they read records.
+* While the responses exceed their budget, fetches read only a little at a time. At twice the budget, they wait.
 * While a budget is exceeded, a peer that keeps memory in use because it does not send or read is disconnected.
 
 All methods must be called on the process's event loop.
@@ -46,6 +46,7 @@ class MemoryAccount:
         arriving_bytes: The size of the requests that have not reached a handler.
         held_bytes: The size of the requests that handlers are using.
         response_bytes: The size of the responses that are being read or sent.
+        unsent_bytes: The part of `response_bytes` that waits for the peers.
         requests_are_full: Whether the requests exceed their budget.
         waiting_for_peer: The connections that have arriving or unsent bytes.
         waiting_to_read: The connections that wait for the budget, with the size that they need and their callback.
@@ -59,6 +60,7 @@ class MemoryAccount:
         self.arriving_bytes = 0
         self.held_bytes = 0
         self.response_bytes = 0
+        self.unsent_bytes = 0
         self.requests_are_full = False
         self.waiting_for_peer: dict[Charges, None] = {}
         self.waiting_to_read: dict[Charges, tuple[int, Callable[[], None]]] = {}
@@ -78,12 +80,21 @@ class MemoryAccount:
         """Whether the responses exceed their budget."""
         return 2 * self.response_bytes >= self.limit_bytes
 
+    @property
+    def fetches_must_wait(self) -> bool:
+        """Whether the responses have used their budget twice over."""
+        return self.response_bytes >= self.limit_bytes
+
+    def read_limit(self, size: int) -> int:
+        """Returns how many bytes of records a fetch that wants `size` bytes may read now."""
+        return min(size, SMALL_FRAME_BYTES) if self.responses_are_full else size
+
     def update(self) -> None:
         """Resumes the connections that can continue after a change, and starts looking for stalled ones."""
         self.requests_are_full = 2 * (self.arriving_bytes + self.held_bytes) >= self.limit_bytes
         if self.waiting_to_read:
             self._resume_readers()
-        if self.waiting_to_respond and not self.responses_are_full:
+        if self.waiting_to_respond and not self.fetches_must_wait:
             waiting, self.waiting_to_respond = self.waiting_to_respond, []
             for future in waiting:
                 if not future.done():
@@ -106,9 +117,11 @@ class MemoryAccount:
             waiting.pop(chosen)[1]()
 
     def _evict_stalled(self) -> None:
-        # Only fetches wait for the budget. If other responses have used it twice over, a peer gets less time to read.
-        response_checks = 1 if self.response_bytes >= self.limit_bytes else STALLED_CHECKS
-        requests_are_full, responses_are_full = self.requests_are_full, self.responses_are_full
+        # Responses other than fetches never wait, so peers get less time to read when there are far too many bytes.
+        response_checks = 1 if self.unsent_bytes >= self.limit_bytes else STALLED_CHECKS
+        requests_are_full = self.requests_are_full
+        # The peers are not to blame if reads from disk take most of the budget.
+        responses_are_full = self.responses_are_full and 4 * self.unsent_bytes >= self.limit_bytes
         for charges in list(self.waiting_for_peer):
             without_sending, without_reading = charges.count_stalled_checks()
             if (requests_are_full and without_sending >= STALLED_CHECKS) or (
@@ -198,8 +211,8 @@ class Charges:
     # Responses
 
     async def wait_to_respond(self) -> None:
-        """Returns when the responses are within their budget."""
-        while self.account.responses_are_full:
+        """Returns when a fetch may read records."""
+        while self.account.fetches_must_wait:
             future = asyncio.get_running_loop().create_future()
             self.account.waiting_to_respond.append(future)
             await future
@@ -212,6 +225,7 @@ class Charges:
     def add_unsent(self, size: int) -> None:
         """Charges bytes that the transport has buffered, until `all_sent`."""
         self._unsent += size
+        self.account.unsent_bytes += size
         self.account.response_bytes += size
         self._update()
 

@@ -153,11 +153,14 @@ class TlsStream(ScheduledStream):
         self._session: ssl.SSLObject | None = None  # An idle connection does not pay for it.
         self._handshake_bytes = 0
         self._is_established = False
+        self._is_drained = True  # Whether the session needs more input. Asking it costs an exception.
 
     def read_into(self, buffer: memoryview) -> int:
+        if self._is_drained and not self.incoming.pending:
+            return 0
         if self._session is None:
             self._session = self._context.wrap_bio(self.incoming, self._outgoing, server_side=True)
-        size = 0
+        size, self._is_drained = 0, False
         try:
             if not self._is_established:
                 self._continue_handshake(self._session)
@@ -169,7 +172,7 @@ class TlsStream(ScheduledStream):
                     break
                 size += count
         except ssl.SSLWantReadError:
-            return size
+            self._is_drained = True
         finally:
             self._flush()
         return size

@@ -222,19 +222,22 @@ class FetchApi:
             raise OffsetOutOfRange(f"Offset {fetch.offset} is outside partition {partition}.")
         if fetch.offset >= high_watermark or size.is_full:
             return
-        if size.charges.account.responses_are_full:
-            size.is_full = size.used_bytes > 0  # Fetches that hold records must not wait for each other.
-            if not size.is_full:
-                await size.charges.wait_to_respond()
-                await self._read(fetch, delayed, size)
+        account = size.charges.account
+        if size.used_bytes and account.responses_are_full:
+            size.is_full = True  # Fetches that hold records must not wait for each other.
+            return
+        if account.fetches_must_wait:
+            await size.charges.wait_to_respond()
+            await self._read(fetch, delayed, size)
             return
         runs, available_bytes = self._remainders.take(partition, fetch.offset), size.max_bytes - size.used_bytes
-        limit = min(available_bytes, fetch.available_bytes)
-        size.charges.add_response(max(0, limit))
+        wanted = max(0, min(available_bytes, fetch.available_bytes))
+        limit = account.read_limit(wanted)
+        size.charges.add_response(wanted)  # The first record is read even if it exceeds the limit.
         try:
             converted = await partition.read_log(partial(_convert, topic, runs, fetch.offset, high_watermark, limit))
         finally:
-            size.charges.add_response(-max(0, limit))
+            size.charges.add_response(-wanted)
         if size.used_bytes and len(converted.data) > available_bytes:
             size.is_full = True
             return

@@ -259,12 +259,14 @@ class FetchSession(Generic[S]):
         return False
 
     async def _read_from_disk(self, subscription: Subscription) -> None:
+        charges, max_bytes = self._connection.charges, self.context.config.fetch_max_bytes
         if self._is_client:
-            await self._connection.charges.wait_to_respond()
-            self._charged_bytes = self.context.config.fetch_max_bytes
-            self._connection.charges.add_response(self._charged_bytes)
+            await charges.wait_to_respond()
+            # The whole size is charged, because the first batch is read even if it exceeds the limit.
+            self._charged_bytes, max_bytes = max_bytes, charges.account.read_limit(max_bytes)
+            charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
-        max_bytes = min(self.credit, self.context.config.fetch_max_bytes)
+        max_bytes = min(self.credit, max_bytes)
         if throttle is not None:
             max_bytes = min(max_bytes, throttle.available())
         try:

@@ -1,0 +1,42 @@
+"""What a Kafka consumer receives while other clients use the memory for responses."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from rayqueue import AdminClient
+from rayqueue.net.framing import SMALL_FRAME_BYTES
+from rayqueue.protocol.kafka import apis
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import TIMEOUT
+from tests.kafka.support import FETCH_VERSION, RawKafkaConnection, build_batch, fetch_request, parse_records
+
+LIMIT_BYTES = 8 << 20
+
+
+def test_fetch_shrinks_and_then_waits_as_the_memory_fills(tmp_path):
+    with InProcessCluster(tmp_path, config={"queued.max.bytes": LIMIT_BYTES}) as cluster:
+        with AdminClient(cluster.bootstrap_servers) as admin:
+            admin.create_topic("t")
+            host, port = admin.describe_topic("t").partitions[0].endpoint.split(":")
+        replica = cluster._replicas[0, 0]
+        account = replica.server.memory
+
+        def charge(size: int) -> None:
+            account.response_bytes += size
+            account.update()
+
+        with closing(RawKafkaConnection(host, int(port))) as connection:
+            connection.produce("t", build_batch([bytes(10_000)] * 50, timestamp=-1))
+            assert len(parse_records(connection.fetch("t", 0)["records"])) > 40
+
+            replica.call_on_loop(lambda: charge(LIMIT_BYTES // 2))
+            assert 0 < len(connection.fetch("t", 0)["records"]) <= SMALL_FRAME_BYTES
+
+            replica.call_on_loop(lambda: charge(LIMIT_BYTES // 2))
+            correlation_id = connection.send(apis.FETCH, fetch_request("t", 0), FETCH_VERSION)
+            wait_until(lambda: account.waiting_to_respond, TIMEOUT)
+            replica.call_on_loop(lambda: charge(-LIMIT_BYTES))
+            response = connection.receive(apis.FETCH, FETCH_VERSION, correlation_id)
+            assert len(parse_records(response["responses"][0]["partitions"][0]["records"])) > 40
+            wait_until(lambda: not account.response_bytes and not account.request_bytes, TIMEOUT)
