@@ -29,6 +29,7 @@ PARTITIONS = 1000
 RATE = 100
 MEASURED_S = 5.0
 START_TIMEOUT_S = 60.0
+STOP_CHECK_INTERVAL_S = 0.1
 
 
 def _frame(api: apis.KafkaApi, version: int, body: Message) -> bytes:
@@ -66,14 +67,21 @@ def _flood(endpoint: str, token: str | None, topic: str) -> Iterator[Callable[[]
             for frame in greeting:
                 await call(frame)
             await all_connected.wait()
-            while not must_stop.is_set():
+            while True:
                 await call(request)
                 responses += 1
                 has_started.set()
 
     async def run_all() -> None:
         all_connected = asyncio.Barrier(CONNECTIONS)
-        await asyncio.gather(*(repeat(requests[at % len(requests)], all_connected) for at in range(CONNECTIONS)))
+        async with asyncio.TaskGroup() as group:
+            tasks = [
+                group.create_task(repeat(requests[at % len(requests)], all_connected)) for at in range(CONNECTIONS)
+            ]
+            while not must_stop.is_set():
+                await asyncio.sleep(STOP_CHECK_INTERVAL_S)
+            for task in tasks:
+                task.cancel()
 
     thread = threading.Thread(target=asyncio.run, args=(run_all(),), daemon=True)
     thread.start()
