@@ -176,6 +176,7 @@ class Coordinator:
         )
         self.streams: dict[int, Stream] = {}
         self.stream_numbers = count(1)
+        self.process.post(groups.ConfigChanged(CONFIG))
         self.set_topics(self._topics)
         self.set_leader_epoch(self.leader_epoch)
 
