@@ -13,7 +13,7 @@ import dataclasses
 import itertools
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -25,8 +25,9 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue._internal.validation import validate
-from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
+from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor, TlsContexts
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -106,7 +107,6 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.CREATE_PARTITIONS,
     rpc.ALTER_CONFIG,
     rpc.DESCRIBE_CLUSTER_CONFIG,
-    rpc.ALTER_CLUSTER_CONFIG,
     rpc.ELECT_LEADERS,
     rpc.REASSIGN_PARTITIONS,
     rpc.CREATE_GROUPS_TOPIC,
@@ -183,6 +183,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._disk_work = asyncio.Event()
         self._metadata_changed = asyncio.Event()
 
+        self.server.register(rpc.ALTER_CLUSTER_CONFIG, self._handle_alter_cluster_config)
         self.server.register(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
             if api.members_only:
@@ -410,6 +411,22 @@ class Coordinator(Actor[CoordinatorOptions]):
                 if result.error:
                     caller.count_rejection(result.name, from_code(result.error, result.message))
         return response
+
+    async def check_tls_files(self, given: Mapping[str, str | None]) -> None:
+        """Raises `ConfigError` if a change of settings names TLS files that this node cannot load.
+
+        A start cannot turn TLS off, so such a change would keep the cluster from starting again.
+        """
+        changes = BrokerConfig.parse_changes(given)
+        if any(name.startswith(("ssl.", "security.")) for name in changes):
+            merged = {**self._open_node().image.state.settings.values, **changes}
+            config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
+            await self.run_blocking(TlsContexts(config).load)
+
+    async def _handle_alter_cluster_config(self, request: rpc.AlterClusterConfigRequest) -> rpc.ClusterConfigResponse:
+        if self.active:  # A standby may have outdated settings, and it rejects the request anyway.
+            await self.check_tls_files(request.configs)
+        return await self.submit(request)
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         return await describe_or_create(request, self.options.config, self._submit_for_client, self._submit_for_client)

@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import logging
 import math
+import sys
 import threading
 import time
 import weakref
@@ -612,7 +613,8 @@ class Consumer:
             return
         closed = self._closed = driver.bind().create_future()
         core.begin_close()
-        if self._reading_task is not None:  # That call may be converting a result that is not processed yet.
+        # A read may be converting a result that is not processed yet. An exception means a close in a `finally` block.
+        if self._reading_task is not None or sys.exception() is not None:
             with driver.lock:
                 core.rewind_unprocessed()
         self._rewind_after_failure()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -683,8 +684,8 @@ class Consumer:
         Records that another thread is still processing count as processed. To let it finish first, call `wakeup` and
         close the consumer in that thread. Further calls to `close` only wait for the first one.
 
-        If a `with` block ends with an exception, the records from the last call are not committed, so the group
-        processes them again.
+        If you close the consumer because of an exception, in a `with`, `finally` or `except` block, the records from
+        the last call are not committed. The group then processes them again.
 
         Args:
             timeout: The maximum time to wait for the group coordinator, in seconds. By default, the final commit can
@@ -712,7 +713,8 @@ class Consumer:
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             self._closing_thread = threading.get_ident()
-            if self._reading_thread is not None:  # That call may have taken records that it will never return.
+            # A read may have taken records that it will never return. An exception means a close in a `finally` block.
+            if self._reading_thread is not None or sys.exception() is not None:
                 driver.submit(core.discard_latest_result())
             while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)

@@ -295,3 +295,17 @@ async def test_successor_of_a_failed_task_receives_its_records(env: Env, group):
         with pytest.raises(ValueError):
             await asyncio.create_task(work(one))
         assert [(await one.poll(TIMEOUT)).offset for _ in range(2)] == [1, 2]
+
+
+@on_event_loop
+async def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group):
+    topic = env.topic()
+    env.fill(topic, 3)
+    consumer = consumer_of(env, topic, group_id=group)
+    with pytest.raises(ValueError):
+        try:
+            assert [(await consumer.poll(TIMEOUT)).offset for _ in range(2)] == [0, 1]
+            raise ValueError("The database is down.")
+        finally:
+            await consumer.close()
+    assert env.admin.describe_group(group).offsets[0].committed == 1

@@ -197,6 +197,7 @@ def test_changing_the_session_timeout_causes_no_failover(replicated):
         {"num.partitions": 0},
         {"broker.heartbeat.interval.ms": "1s"},
         {"security.protocol": "SSL"},
+        {"ssl.certificate.location": "/no/such/certificate.pem", "security.protocol": "SSL"},
         {"partition.by": "city"},
         {"min.insync.replicas": 2},
         {"cleanup.policy": "compact"},

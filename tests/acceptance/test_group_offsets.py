@@ -252,3 +252,17 @@ def test_any_sequence_of_calls_commits_what_the_model_predicts(env: Env, soak):
                 model.fail()
         actual = {offset.partition: offset.committed for offset in env.admin.describe_group(group).offsets}
         assert actual == model.positions, f"seed {seed}"
+
+
+@pytest.mark.blocking_only
+def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group):
+    topic = env.topic()
+    env.fill(topic, 3)
+    consumer = env.consumer(topic, group_id=group)
+    with pytest.raises(ValueError):
+        try:
+            assert [consumer.poll(TIMEOUT).offset for _ in range(2)] == [0, 1]
+            raise ValueError("The database is down.")
+        finally:
+            consumer.close()
+    assert env.admin.describe_group(group).offsets[0].committed == 1

@@ -646,6 +646,11 @@ def _split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
     batches: list[list[TopicSpec]] = []
     schema_bytes = partitions = 0
     for spec in specs:
+        if len(spec.schema) > MAX_SCHEMA_BYTES:
+            raise SchemaMismatch(
+                f"The schema of topic {spec.name!r} has {len(spec.schema)} bytes, and the limit is {MAX_SCHEMA_BYTES}. "
+                "Use fewer fields, shorter names or less field metadata."
+            )
         is_full = (
             schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES or partitions + spec.partitions > MAX_CHANGED_PARTITIONS
         )

@@ -280,11 +280,12 @@ def on_unclean_restart(state: ClusterState, partition: PartitionRecord, broker_i
 def on_restart_without_log(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
     """Handles a replica whose files are missing. It leads only after its log has been compared with the others.
 
-    If it was the only candidate, all other replicas take part in the comparison. They are out of sync, but they have
-    the only copies of the older records.
+    If no other replica is known to be complete, all other replicas take part in the comparison. Those that are out of
+    sync may have the only copies of the older records.
     """
-    if partition.candidates == {broker_id}:
-        others = [replica for replica in partition.original_replicas if replica not in (broker_id, *partition.suspect)]
+    if broker_id in partition.candidates and {*partition.isr, *partition.elr} <= {broker_id}:
+        excluded = {*partition.candidates, *partition.suspect}
+        others = [replica for replica in partition.original_replicas if replica not in excluded]
         partition = replace(partition, unclean=[*partition.unclean, *map(UncleanReplica, others)])
     return on_unclean_restart(state, partition, broker_id)
 

@@ -37,6 +37,8 @@ from rayqueue.server.coordination.controller import (
     Stalled,
     Tick,
 )
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, TopicRecord
+from rayqueue.server.coordination.partitions import on_restart_without_log
 from tests.unit.coordination.harness import OK, TIMEOUTS, Cluster, Harness, create, spec
 
 # --- Fencing, restarts and ISR changes ---
@@ -702,3 +704,13 @@ def test_partition_with_fenced_last_isr_member_is_described_as_without_leader() 
     assert describe_cluster(cluster.call(MetadataRequest(None))).without_leader == []
     cluster.fence(0)
     assert describe_cluster(cluster.call(MetadataRequest(None))).without_leader == ["t-0"]
+
+
+def test_replica_that_is_out_of_sync_is_compared_if_all_others_have_lost_their_logs() -> None:
+    partition = PartitionRecord(b"id", 0, [0, 1, 2], 0, isr=[0, 1], elr=[], leader=0, leader_epoch=0, partition_epoch=0)
+    state = ClusterState()
+    state.replay_all([TopicRecord("t", b"id", b"", False, ""), partition])
+    for broker_id in (0, 1):
+        state.replay(on_restart_without_log(state, state.partition(b"id", 0), broker_id))
+    result = state.partition(b"id", 0)
+    assert result.awaits_log_ends and result.candidates == {0, 1, 2}
