@@ -13,7 +13,6 @@ from rayqueue.actors.deployment.jobs import on_cluster
 from rayqueue.actors.deployment.lifecycle import overview
 from rayqueue.actors.deployment.nodes import list_nodes
 from rayqueue.actors.deployment.ray_actors import ActorName
-from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
@@ -76,13 +75,10 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
     actors = {coordinator_name(name, coordinator_id) for coordinator_id in coordinator_ids}
     for broker in cluster.brokers:
         actors.add(broker_name(name, broker.broker_id))
+        actors.add(group_coordinator_name(name, broker.broker_id))
         actors.update(replica_name(name, broker.broker_id, slot) for slot in range(broker.pool_size))
     if cluster.console_broker is not None:
         actors.add(console_name(name, cluster.console_broker))
-    for topic in cluster.metadata.topics:
-        if topic.name == GROUPS_TOPIC:
-            for partition in topic.partitions:
-                actors.update(group_coordinator_name(name, broker_id) for broker_id in partition.replicas)
     return actors
 
 
