@@ -62,6 +62,7 @@ REQUESTS = {
     "iter_batches": lambda consumer: list(consumer.iter_batches(stop_at="latest")),
 }
 ADMIN_ARGUMENTS = {
+    "alter_cluster_config": ({"retention.ms": 1},),
     "alter_topic_config": ("t", {"retention.ms": 1}),
     "create_partitions": ("t", 2),
     "create_topic": ("new",),
@@ -73,6 +74,7 @@ ADMIN_ARGUMENTS = {
     "describe_group": ("g",),
     "describe_topic": ("t",),
     "describe_topic_config": ("t",),
+    "preview_config_change": ({"retention.ms": 1},),
     "reassign_partitions": ({PARTITION: [0]},),
     "reset_group_offsets": ("g",),
 }
