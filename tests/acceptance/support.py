@@ -177,18 +177,18 @@ class Traffic:
 
 
 @contextmanager
-def continuous_traffic(env: Env, topic: str) -> Iterator[Traffic]:
+def continuous_traffic(env: Env, topic: str, timeout: float = TIMEOUT) -> Iterator[Traffic]:
     """Produces to and consumes from a one-partition topic in the background.
 
     At the end of the block, it checks that no client saw an error and that every acknowledged record was consumed
-    exactly once and in order.
+    exactly once and in order. `timeout` is the longest wait for an acknowledgement, in seconds.
     """
     traffic, stop_producing, stop_consuming = Traffic(), threading.Event(), threading.Event()
     producer, consumer = env.producer(), env.consumer(topic)
 
     def produce() -> None:
         while not stop_producing.wait(0.002):
-            producer.produce(topic, b"%d" % traffic.acknowledged).result(TIMEOUT)
+            producer.produce(topic, b"%d" % traffic.acknowledged).result(timeout)
             traffic.acknowledged += 1
 
     def consume() -> None:

@@ -13,7 +13,14 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 import rayqueue
-from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
+from tests.acceptance.ray_processes import (
+    PATIENT,
+    RAY_TIMEOUT,
+    process_title,
+    send_signal,
+    wait_for_status,
+    wait_until_healthy,
+)
 from tests.acceptance.support import Env, continuous_traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -74,7 +81,8 @@ def test_killed_process_restarts_on_its_port(env: Env, cluster, role):
 def test_killing_all_processes_at_once_loses_nothing(env: Env, cluster):
     replicated, unreplicated = env.topic(), env.topic(replication_factor=1)
     processes = cluster.status().processes
-    with continuous_traffic(env, replicated), continuous_traffic(env, unreplicated):
+    # The producers wait until Ray has restarted all processes.
+    with continuous_traffic(env, replicated, RAY_TIMEOUT), continuous_traffic(env, unreplicated, RAY_TIMEOUT):
         for process in processes:
             send_signal(process, signal.SIGKILL)
         wait_until_healthy(cluster, without=processes)
