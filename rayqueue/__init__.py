@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors
 from rayqueue._internal import fork_detection  # noqa: F401
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
@@ -47,6 +47,7 @@ __all__ = [
     "OFFSET_BEGINNING",
     "OFFSET_END",
     "AdminClient",
+    "ConfigError",
     "Consumer",
     "Message",
     "NewTopic",
