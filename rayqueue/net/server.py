@@ -1,7 +1,7 @@
 """The listener of a process: authentication, the dispatch table, and the limits that protect it from its clients.
 
 Every request of a client waits for its turn at the `Scheduler`, and is charged to the `MemoryAccount`. A handler
-therefore needs no protection of its own, as long as each of its steps is short.
+therefore needs no further protection, as long as each of its steps is short.
 
 All methods must be called on the process's event loop.
 """

@@ -35,7 +35,7 @@ CreateTopics = Callable[[rpc.CreateTopicsRequest], Awaitable[rpc.TopicsResponse]
 class _SharedCall:
     """Runs a coroutine function once for all callers that overlap.
 
-    The coordinator serves the requests of members without delay, so each client must not cause one of its own.
+    The coordinator serves the requests of members without delay, so concurrent clients must share one request.
     """
 
     def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -346,7 +346,7 @@ def replace_suspect_leader(state: ClusterState, partition: PartitionRecord, repo
     """Handles the report of a follower that has committed records which the leader lacks.
 
     The leader becomes suspect and stops being a candidate. It needs no quarantine, because it has not committed any
-    records of its own. It catches up like any follower.
+    records as the leader. It catches up like any follower.
 
     If the reporter is in the ISR or the ELR, it has all committed records and becomes the only candidate. The other
     members may already have truncated their logs, because followers learn of commits late. A reporter that is out of
