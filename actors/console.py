@@ -18,7 +18,7 @@ from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
 from rayqueue.net.memory import MemoryAccount
-from rayqueue.net.scheduler import Scheduler
+from rayqueue.net.scheduler import FairScheduler
 from rayqueue.net.server import LISTEN_BACKLOG, listening_socket
 from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
 from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
@@ -42,7 +42,7 @@ class HttpListener:
         tls: The TLS context for HTTPS, or None for HTTP.
     """
 
-    def __init__(self, scheduler: Scheduler, memory: MemoryAccount, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, scheduler: FairScheduler, memory: MemoryAccount, tls: ssl.SSLContext | None) -> None:
         self.port = 0
         self._scheduler = scheduler
         self._memory = memory

@@ -11,7 +11,14 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.cluster import show_progress
-from rayqueue.cli.options import Connection, confirm, connection_options, json_option, name_option, throttle_option
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    confirm,
+    connection_options,
+    json_option,
+    name_option,
+    throttle_option,
+)
 from rayqueue.net.addresses import format_address
 
 if TYPE_CHECKING:
@@ -28,7 +35,7 @@ def broker_commands() -> None:
 @broker_commands.command("list")
 @json_option
 @connection_options
-def list_brokers(as_json: bool, connection: Connection) -> None:
+def list_brokers(as_json: bool, connection: ConnectionOptions) -> None:
     """List the brokers with their nodes and their load.
 
     Examples:

@@ -15,7 +15,7 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.options import (
-    Connection,
+    ConnectionOptions,
     config_option,
     connection_options,
     json_option,
@@ -178,7 +178,7 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
 )
 @json_option
 @connection_options
-def status(verbose: bool, as_json: bool, connection: Connection) -> None:
+def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Show the health of the cluster, its topics and its groups.
 
     The exit status is 1 if the cluster has a problem. The standbys and the console are listed only when the cluster is

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, confirm, connection_options, json_option, parse_setting, unique
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, parse_setting, unique
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 
@@ -29,7 +29,7 @@ def config_commands() -> None:
 @click.option("--changed", is_flag=True, help="Show only the settings that have been set.")
 @json_option
 @connection_options
-def list_settings(changed: bool, as_json: bool, connection: Connection) -> None:
+def list_settings(changed: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """List the cluster's settings with their values.
 
     The scope is the time at which a change takes effect: 'dynamic' immediately, 'restart' after 'rayqueue restart', and
@@ -51,7 +51,7 @@ def list_settings(changed: bool, as_json: bool, connection: Connection) -> None:
 @yes_option
 @json_option
 @connection_options
-def set_settings(settings: tuple[str, ...], yes: bool, as_json: bool, connection: Connection) -> None:
+def set_settings(settings: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Change broker settings or the defaults of topic settings.
 
     A topic default applies to every topic that does not have its own value. If the change deletes records, the command
@@ -71,7 +71,7 @@ def set_settings(settings: tuple[str, ...], yes: bool, as_json: bool, connection
 @yes_option
 @json_option
 @connection_options
-def unset_settings(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connection) -> None:
+def unset_settings(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Restore the built-in defaults of settings.
 
     If the change deletes records, the command shows the affected topics and asks for confirmation.
@@ -84,7 +84,7 @@ def unset_settings(names: tuple[str, ...], yes: bool, as_json: bool, connection:
     _alter(dict.fromkeys(names), yes, as_json, connection)
 
 
-def _alter(given: Mapping[str, str | None], yes: bool, as_json: bool, connection: Connection) -> None:
+def _alter(given: Mapping[str, str | None], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     changes = BrokerConfig.parse_changes(given)
     with connection.admin() as admin:
         if not yes:

@@ -16,7 +16,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.interrupts import deferred_interrupts
 from rayqueue.cli.offsets import Position, parse_position
-from rayqueue.cli.options import Connection, connection_options, parsed_by
+from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.types import TopicPartition
 
@@ -116,7 +116,7 @@ def consume(
     output_format: str | None,
     force: bool,
     append: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Print the records of one or more topics.
 

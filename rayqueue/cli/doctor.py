@@ -21,7 +21,7 @@ import click
 
 import rayqueue
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
 from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
@@ -67,7 +67,7 @@ class Check:
 )
 @json_option
 @connection_options
-def doctor(data_dir: Path | None, as_json: bool, connection: Connection) -> None:
+def doctor(data_dir: Path | None, as_json: bool, connection: ConnectionOptions) -> None:
     """Diagnose problems with Ray, the cluster and this machine.
 
     Every problem that 'rayqueue status' shows is a failed check. The exit status is 1 if a check fails. Warnings do
@@ -96,7 +96,7 @@ def doctor(data_dir: Path | None, as_json: bool, connection: Connection) -> None
         raise click.exceptions.Exit(1)
 
 
-def _run_checks(connection: Connection, data_dir: Path | None) -> Iterator[Check]:
+def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterator[Check]:
     ray_available = True
     if connection.through_ray:
         output.reserve_stdout()
@@ -163,7 +163,7 @@ def _check_ray(name: str) -> Iterator[Check]:
 # The cluster
 
 
-def _check_cluster(connection: Connection) -> Iterator[Check]:
+def _check_cluster(connection: ConnectionOptions) -> Iterator[Check]:
     from rayqueue.admin import AdminClient
 
     try:
@@ -178,7 +178,7 @@ def _check_cluster(connection: Connection) -> Iterator[Check]:
         yield _connection_failure(error, connection)
 
 
-def _connection_failure(error: RayQueueError, connection: Connection) -> Check:
+def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> Check:
     if isinstance(error, ConfigError):
         return Check("settings", FAIL, str(error), "Correct the option or the environment variable.")
     if isinstance(error.__cause__, ssl.SSLCertVerificationError):

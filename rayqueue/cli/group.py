@@ -9,7 +9,7 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.offsets import parse_position
-from rayqueue.cli.options import Connection, connection_options, json_option, parsed_by, unique
+from rayqueue.cli.options import ConnectionOptions, connection_options, json_option, parsed_by, unique
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def group_commands() -> None:
 @group_commands.command("list")
 @json_option
 @connection_options
-def list_groups(as_json: bool, connection: Connection) -> None:
+def list_groups(as_json: bool, connection: ConnectionOptions) -> None:
     """List consumer groups with their type, state, member count and lag.
 
     The type is "consumer" for rayqueue's consumers and for Kafka clients with group.protocol=consumer, and "classic"
@@ -58,7 +58,7 @@ def list_groups(as_json: bool, connection: Connection) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="GROUP...")
 @json_option
 @connection_options
-def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
+def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
     """Show the members, committed offsets and lag of groups.
 
     For a partition without a committed offset, all its records count as lag. LAG-TIME is the age of the first record
@@ -187,7 +187,7 @@ def seek(
     topics: tuple[str, ...],
     dry_run: bool,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Change the committed offsets of a group.
 
@@ -232,7 +232,7 @@ def seek(
 )
 @json_option
 @connection_options
-def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: Connection) -> None:
+def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
     """Delete a group and its committed offsets.
 
     Stop all consumers of the group first. The records in the topics are not affected.

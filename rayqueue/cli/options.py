@@ -32,7 +32,7 @@ _ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"0": b"\0", b"\\": b"\\"}
 
 
 @dataclass(frozen=True)
-class Connection:
+class ConnectionOptions:
     """The location of a cluster: either broker addresses, or a cluster name that is looked up in Ray."""
 
     bootstrap_servers: str
@@ -182,7 +182,7 @@ def connection_options(command: F) -> F:
         **kwargs: Any,
     ) -> Any:
         protocol = security_protocol or ("ssl" if ssl_ca_location else "plaintext")
-        connection = Connection(bootstrap_servers, cluster, token, protocol, ssl_ca_location)
+        connection = ConnectionOptions(bootstrap_servers, cluster, token, protocol, ssl_ca_location)
         return command(*args, connection=connection, **kwargs)
 
     return wrapper  # type: ignore[return-value]

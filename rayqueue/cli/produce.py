@@ -17,7 +17,7 @@ import msgspec
 
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, parsed_by, unescape
+from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by, unescape
 from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
 
@@ -114,7 +114,7 @@ def produce(
     compression: str,
     quiet: bool,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Write each line of standard input to a topic as a record.
 

@@ -13,7 +13,7 @@ from rayqueue.cli import output
 from rayqueue.cli.config import confirm_deletions, yes_option
 from rayqueue.cli.consume import consume
 from rayqueue.cli.options import (
-    Connection,
+    ConnectionOptions,
     config_option,
     confirm,
     connection_options,
@@ -46,7 +46,7 @@ topic_commands.add_command(consume)
 @click.option("--internal", is_flag=True, help="Include the internal topics of rayqueue.")
 @json_option
 @connection_options
-def list_topics(internal: bool, as_json: bool, connection: Connection) -> None:
+def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """List topics with their record counts and sizes.
 
     The record count is the end offset minus the start offset. A compacted topic can contain fewer records.
@@ -122,7 +122,7 @@ def create(
     key_column: str | None,
     exist_ok: bool,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Create a topic.
 
@@ -166,7 +166,7 @@ def create(
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @json_option
 @connection_options
-def describe(names: tuple[str, ...], as_json: bool, connection: Connection) -> None:
+def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
     """Show the partitions, columns and settings of topics.
 
     ISR lists the in-sync replicas. START is the first available offset, and END is the offset of the next record. With
@@ -246,7 +246,7 @@ def _ids(broker_ids: Iterable[int]) -> str:
 @click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
 @json_option
 @connection_options
-def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connection) -> None:
+def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Permanently delete topics and all their records.
 
     If one of the topics does not exist, nothing is deleted.
@@ -289,7 +289,7 @@ def alter_config(
     reset: tuple[str, ...],
     yes: bool,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Change the settings of a topic.
 
@@ -323,7 +323,7 @@ def alter_config(
 @click.argument("total", type=click.IntRange(min=1))
 @json_option
 @connection_options
-def add_partitions(name: str, total: int, as_json: bool, connection: Connection) -> None:
+def add_partitions(name: str, total: int, as_json: bool, connection: ConnectionOptions) -> None:
     """Increase the number of partitions of a topic to TOTAL.
 
     Existing records stay where they are. New records with the same key can go to a different partition.
@@ -372,7 +372,7 @@ def reassign(
     throttle: int | None,
     wait: bool,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Change the brokers that store partitions.
 
@@ -478,7 +478,7 @@ def _print_reassignments(moves: Mapping[TopicPartition, PartitionReassignment], 
 @topic_commands.command()
 @json_option
 @connection_options
-def reassignments(as_json: bool, connection: Connection) -> None:
+def reassignments(as_json: bool, connection: ConnectionOptions) -> None:
     """List the partition reassignments that are in progress.
 
     Examples:
@@ -501,7 +501,7 @@ def reassignments(as_json: bool, connection: Connection) -> None:
 @json_option
 @connection_options
 def elect_leaders(
-    name: str | None, partitions: tuple[int, ...], unclean: bool, as_json: bool, connection: Connection
+    name: str | None, partitions: tuple[int, ...], unclean: bool, as_json: bool, connection: ConnectionOptions
 ) -> None:
     """Move partition leadership back to the preferred replicas.
 

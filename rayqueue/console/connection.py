@@ -17,7 +17,7 @@ from rayqueue.console.security import AUTHENTICATOR
 from rayqueue.net.admission import UnauthenticatedConnections
 from rayqueue.net.connection import receive_buffer
 from rayqueue.net.memory import Charges, MemoryAccount
-from rayqueue.net.scheduler import Principal, Scheduler, Share
+from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.net.stream import ScheduledStream, TlsStream
 
 # The cursor of a page of messages has an entry for each partition.
@@ -39,7 +39,7 @@ class HttpConnections:
     """
 
     def __init__(
-        self, server: web.Server, scheduler: Scheduler, memory: MemoryAccount, tls: ssl.SSLContext | None
+        self, server: web.Server, scheduler: FairScheduler, memory: MemoryAccount, tls: ssl.SSLContext | None
     ) -> None:
         self.scheduler = scheduler
         self.memory = memory

@@ -63,7 +63,7 @@ def receive_buffer() -> memoryview:
     return cast(memoryview, _per_thread.buffer)
 
 
-class Connection(asyncio.BufferedProtocol, ABC):
+class FramedConnection(asyncio.BufferedProtocol, ABC):
     """Splits a byte stream into frames, and applies flow control in both directions.
 
     Small frames are parsed in the loop's shared receive buffer. The kernel writes a large frame directly into memory
@@ -235,7 +235,7 @@ class Connection(asyncio.BufferedProtocol, ABC):
         self.transport.abort()
 
 
-class ClientConnection(Connection):
+class ClientConnection(FramedConnection):
     """The calling end of a connection between two cluster members. Requests may overlap and complete in any order.
 
     Attributes:

@@ -107,10 +107,10 @@ class _Turn(asyncio.Future[None]):
         return False  # The task then raises `CancelledError` when it is resumed.
 
 
-_current_handler: ContextVar[tuple[Scheduler, Share] | None] = ContextVar("current_handler", default=None)
+_current_handler: ContextVar[tuple[FairScheduler, Share] | None] = ContextVar("current_handler", default=None)
 
 
-class Scheduler:
+class FairScheduler:
     """Divides the time of one event loop among the clients.
 
     Args:

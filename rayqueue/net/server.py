@@ -1,6 +1,6 @@
 """The listener of a process: authentication, the dispatch table, and the limits that protect it from its clients.
 
-Every request of a client waits for its turn at the `Scheduler`, and is charged to the `MemoryAccount`. A handler
+Every request of a client waits for its turn at the `FairScheduler`, and is charged to the `MemoryAccount`. A handler
 therefore needs no further protection, as long as each of its steps is short.
 
 All methods must be called on the process's event loop.
@@ -35,11 +35,11 @@ from rayqueue.errors import (
 )
 from rayqueue.net import framing
 from rayqueue.net.admission import UnauthenticatedConnections
-from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, Connection, receive_buffer
+from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.memory import Charges, MemoryAccount
 from rayqueue.net.rejections import RejectionCounter
-from rayqueue.net.scheduler import Principal, Scheduler, Share
+from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.net.stream import UNAUTHENTICATED_READ_BYTES, TlsStream
 from rayqueue.protocol.api import (
     FIRST_NATIVE_KEY,
@@ -82,7 +82,7 @@ READ_S_PER_BYTE = 0.5e-9
 
 # Receives the connection, the correlation id, the request and its buffers.
 Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
-# Takes the arguments of `Connection.frame_received`.
+# Takes the arguments of `FramedConnection.frame_received`.
 FrameHandler = Callable[[memoryview, bool], None]
 
 
@@ -136,7 +136,7 @@ class Server:
         max_in_flight: int = 64,
         queued_max_bytes: int = 256 << 20,
         allocate: Allocator = allocate_lazily,
-        scheduler: Scheduler | None = None,
+        scheduler: FairScheduler | None = None,
     ) -> None:
         if not member_token or member_token == client_token:
             raise ConfigError("The member token must be set and must differ from the client token.")
@@ -145,7 +145,7 @@ class Server:
         # The allowance covers the headers around a batch of the maximum size.
         self.max_client_frame_bytes = max_request_bytes + SMALL_FRAME_BYTES
         self.max_in_flight = max_in_flight
-        self.scheduler = scheduler or Scheduler()
+        self.scheduler = scheduler or FairScheduler()
         self.memory = MemoryAccount(queued_max_bytes)
         self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED_WITH_TLS if tls else MAX_UNAUTHENTICATED)
         self.allocate = allocate
@@ -357,7 +357,7 @@ def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
     return RayQueueError(f"The server failed to handle the {api.name} request: {error!r}")
 
 
-class ServerConnection(Connection):
+class ServerConnection(FramedConnection):
     """The server's end of a connection.
 
     If the cluster requires a token, the connection accepts only small frames and holds no buffer until the peer has
@@ -607,7 +607,7 @@ class ServerConnection(Connection):
     # Receiving
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
-        # This is `Scheduler.run`, without the cost of further calls on the record path.
+        # This is `FairScheduler.run`, without the cost of further calls on the record path.
         scheduler, memory, is_member = self.scheduler, self._server.memory, self.principal is Principal.MEMBER
         if not (is_member or self._is_admitted) and (
             scheduler.remaining_s <= 0

@@ -89,7 +89,7 @@ class InitialTopic(msgspec.Struct, array_like=True, frozen=True):
     partitions: int
 
 
-class Subscription(msgspec.Struct, array_like=True, frozen=True):
+class SubscribedExpression(msgspec.Struct, array_like=True, frozen=True):
     """A topic name or a pattern, and the topics that matched it when the consumer subscribed."""
 
     expression: Name
@@ -138,7 +138,7 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     topics: LongList[Name] | None = None
     assignor: Name = ""
     owned: LongList[GroupPartition] | None = None
-    subscriptions: LongList[Subscription] = []
+    subscriptions: LongList[SubscribedExpression] = []
     ray_process: RayProcess = RayProcess()
 
 

@@ -14,9 +14,9 @@ from typing import Any
 import google_crc32c
 import pyarrow as pa
 
-from rayqueue.client.network.client import Connection, NetworkClient
+from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Operation, Scheduler
+from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
@@ -146,7 +146,7 @@ class Transport:
     is_local = in_foreground = False
     unsent_bytes = 0
 
-    def __init__(self, cluster: Cluster, connection: Connection) -> None:
+    def __init__(self, cluster: Cluster, connection: NodeConnection) -> None:
         self.cluster = cluster
         self.connection = connection
         self.host = connection.endpoint.host
@@ -192,7 +192,7 @@ class SimulatedProducer(BaseProducer[Any]):
 
     def __init__(self, cluster: Cluster, seed: int = 0, identity: FixedIdentity | None = None, **settings: Any) -> None:
         self.cluster = cluster
-        self.scheduler = Scheduler(lambda: cluster.now)
+        self.scheduler = TaskScheduler(lambda: cluster.now)
         self.lock = threading.RLock()
         self.transports: list[Transport] = []
         self._seed, self._identity = seed, identity
@@ -205,7 +205,7 @@ class SimulatedProducer(BaseProducer[Any]):
         self.core = ProducerCore(self._config, metadata, self.lock, FutureContext(self, lambda: None), self._identity)
         self._driver, self._core, self._topics, self._future_type = self, self.core, self.core.topics, RecordFuture
 
-    def _open_transport(self, connection: Connection) -> Any:
+    def _open_transport(self, connection: NodeConnection) -> Any:
         self.transports.append(Transport(self.cluster, connection))
         return self.transports[-1]
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import Connection, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.errors import RayQueueError, TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def produce(
     linger: float,
     compression: str,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Measure how fast one producer writes.
 
@@ -189,7 +189,9 @@ def produce(
 )
 @json_option
 @connection_options
-def consume(topic: str, records: int | None, api: str, no_mapping: bool, as_json: bool, connection: Connection) -> None:
+def consume(
+    topic: str, records: int | None, api: str, no_mapping: bool, as_json: bool, connection: ConnectionOptions
+) -> None:
     """Measure how fast one consumer reads.
 
     The consumer reads the topic from its beginning and touches every byte. Run `rayqueue perf produce` first to fill
@@ -236,7 +238,7 @@ def e2e(
     acks: str,
     linger: float,
     as_json: bool,
-    connection: Connection,
+    connection: ConnectionOptions,
 ) -> None:
     """Measure the latency from a producer to a consumer.
 

@@ -30,7 +30,7 @@ import pyarrow as pa
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
-from rayqueue.client.network.client import Channel, Connection
+from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.values.tables import PartitionRows, TableBuilder
 from rayqueue.config.clients import ConsumerConfig
@@ -100,7 +100,7 @@ class FetchSession:
         mapped_reads: The reads from the server's files that have not been reported to it yet, by topic id.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: NodeConnection) -> None:
         self.connection = connection
         self.endpoint = connection.endpoint
         self.stream = 0

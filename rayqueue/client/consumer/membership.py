@@ -42,7 +42,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from rayqueue._internal.validation import validate
-from rayqueue.client.network.client import Channel, Connection, copy_error
+from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Task, Timer
@@ -84,7 +84,7 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     InitialTopic,
     MemberDescription,
-    Subscription,
+    SubscribedExpression,
     assigned_partitions,
 )
 
@@ -242,7 +242,7 @@ class GroupMembership:
         self._config = config
         self._on_change = on_change
         self._describe_lag = describe_lag
-        self._subscriptions: dict[str, Subscription] = {}
+        self._subscriptions: dict[str, SubscribedExpression] = {}
         self._assignment: Partitions = {}
 
         self._heartbeat_task: Task[None] | None = None
@@ -293,7 +293,7 @@ class GroupMembership:
             self._monitors = [self._scheduler.spawn(self._monitor()), self._scheduler.spawn(self._explain_waiting())]
             self._join_if_wanted()
 
-    def _subscriptions_for(self, matches: dict[str, list[str]]) -> dict[str, Subscription]:
+    def _subscriptions_for(self, matches: dict[str, list[str]]) -> dict[str, SubscribedExpression]:
         previous = {
             topic.topic_id: topic.partitions for entry in self._subscriptions.values() for topic in entry.initial_topics
         }
@@ -306,7 +306,9 @@ class GroupMembership:
 
         return {
             expression: self._subscriptions.get(expression)
-            or Subscription(expression, [initial_topic(name) for name in names if name in self._metadata.topics])
+            or SubscribedExpression(
+                expression, [initial_topic(name) for name in names if name in self._metadata.topics]
+            )
             for expression, names in matches.items()
         }
 
@@ -554,7 +556,7 @@ class GroupMembership:
         self._may_be_registered = True
         return request
 
-    def _on_response(self, connection: Connection, response: GroupHeartbeatResponse, _: Sequence[Any]) -> None:
+    def _on_response(self, connection: NodeConnection, response: GroupHeartbeatResponse, _: Sequence[Any]) -> None:
         """Handles the response to a heartbeat, or an assignment that the coordinator has pushed."""
         if response.coordinator_epoch < self.coordinator.epoch:
             connection.close(NotGroupCoordinator(response.message or "The group coordinator has been replaced."))
@@ -567,7 +569,7 @@ class GroupMembership:
         elif response.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
             self._finish_leaving()
 
-    def _on_error(self, connection: Connection, error: RayQueueError) -> None:
+    def _on_error(self, connection: NodeConnection, error: RayQueueError) -> None:
         if isinstance(error, FATAL_ERRORS):
             self._fail(error)
         elif not isinstance(error, UnknownMember | StaleMemberEpoch):

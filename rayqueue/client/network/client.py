@@ -1,6 +1,6 @@
 """The network client: connections, handshakes, correlation ids, request deadlines and backoff.
 
-This module does no I/O. A `Connection` receives bytes from its `Transport` and passes frames to it. The drivers in
+This module does no I/O. A `NodeConnection` receives bytes from its `Transport` and passes frames to it. The drivers in
 `client.network.drivers` implement transports with sockets, and tests implement them in memory.
 """
 
@@ -17,7 +17,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
-from rayqueue.client.network.scheduler import Future, Operation, Scheduler, Timer
+from rayqueue.client.network.scheduler import Future, Operation, TaskScheduler, Timer
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -99,7 +99,7 @@ class Transport(Protocol):
         """Closes the stream and discards unsent bytes."""
 
 
-class Connection:
+class NodeConnection:
     """A connection to one server. Requests may overlap, and are queued until the handshake has completed.
 
     A request that exceeds its deadline closes the connection. Closing fails all pending requests.
@@ -144,7 +144,7 @@ class Connection:
         self._send_handshake()
 
     def __repr__(self) -> str:
-        return f"Connection({self.address}, {self.channel.value})"
+        return f"NodeConnection({self.address}, {self.channel.value})"
 
     # Sending
 
@@ -363,8 +363,8 @@ class NetworkClient:
     def __init__(
         self,
         config: CommonConfig,
-        scheduler: Scheduler,
-        open_transport: Callable[[Connection], Transport],
+        scheduler: TaskScheduler,
+        open_transport: Callable[[NodeConnection], Transport],
         security: Security = Security(),  # noqa: B008
         seed: int | None = None,
     ) -> None:
@@ -374,18 +374,18 @@ class NetworkClient:
         self.security = security
         self.random = random.Random(seed)
         self.request_timeout = config.request_timeout_ms / 1000
-        self.connections: dict[tuple[Endpoint, Channel], Connection] = {}
+        self.connections: dict[tuple[Endpoint, Channel], NodeConnection] = {}
         self._warned_about_retries = False
 
-    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> Connection:
+    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> NodeConnection:
         """Returns the open connection to a server, or starts a new one. Call it only on the scheduler."""
         found = self.connections.get((endpoint, channel))
         if found is None:
-            found = self.connections[endpoint, channel] = Connection(self, endpoint, channel)
+            found = self.connections[endpoint, channel] = NodeConnection(self, endpoint, channel)
         return found
 
     async def call(self, endpoint: Endpoint, api: Api[Any, T], request: Any, timeout: float | None = None) -> T:
-        """Sends one request, as `Connection.call` does. The default timeout is `request.timeout.ms`."""
+        """Sends one request, as `NodeConnection.call` does. The default timeout is `request.timeout.ms`."""
         return await self.connection(endpoint).call(api, request, timeout or self.request_timeout)
 
     def backoff(self, failures: int) -> float:

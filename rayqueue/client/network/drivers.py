@@ -6,7 +6,7 @@ sockets, so a stalled server never delays the traffic to other servers.
 Three rules keep a blocking client consistent under threads, signals and finalizers:
 
 * Operations run on the I/O thread, and the caller only waits. A `KeyboardInterrupt` cancels the operation.
-* The record path runs on the caller's thread, under `lock` and with `Scheduler.busy` set. If it is interrupted, the
+* The record path runs on the caller's thread, under `lock` and with `TaskScheduler.busy` set. If it is interrupted, the
   I/O thread runs the client's recovery callbacks.
 * A signal handler or a finalizer can run while its thread holds the lock. Such a caller must not wait for the I/O
   thread. It checks `can_wait`, and queues its work with `submit`.
@@ -39,10 +39,10 @@ from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
-from rayqueue.client.network.client import Channel, Connection, NetworkClient, Security
+from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security
 from rayqueue.client.network.discovery import configured_security, discover, latest_servers
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, Scheduler, Task
+from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, Task, TaskScheduler
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.net import framing
@@ -75,7 +75,7 @@ class SocketTransport:
         in_foreground: Whether the thread in `Consumer.poll` reads the socket.
     """
 
-    def __init__(self, driver: Driver, connection: Connection) -> None:
+    def __init__(self, driver: Driver, connection: NodeConnection) -> None:
         self.sock: socket.socket | None = None
         self.is_local = False
         self.unsent_bytes = 0
@@ -301,7 +301,7 @@ class Driver(ABC):
     """
 
     def __init__(self, config: CommonConfig) -> None:
-        self.scheduler = Scheduler(time.monotonic, self._wake)
+        self.scheduler = TaskScheduler(time.monotonic, self._wake)
         self.network = NetworkClient(
             config, self.scheduler, partial(SocketTransport, self), configured_security(config)
         )
@@ -472,7 +472,7 @@ class _Call:
     __slots__ = ("_on_done", "_operation", "_scheduler", "_timeout", "task")
 
     def __init__(
-        self, scheduler: Scheduler, operation: Operation[Any], timeout: float | None, on_done: Callable[[], None]
+        self, scheduler: TaskScheduler, operation: Operation[Any], timeout: float | None, on_done: Callable[[], None]
     ) -> None:
         self.task: Task[Any] | None = None
         self._scheduler = scheduler
@@ -620,7 +620,7 @@ class BlockingDriver(Driver):
 
         Args:
             operation: The operation.
-            timeout: The limit in seconds, as for `Scheduler.with_timeout`. None means no limit.
+            timeout: The limit in seconds, as for `TaskScheduler.with_timeout`. None means no limit.
 
         Raises:
             ClientClosed: The client was closed before or during the call.

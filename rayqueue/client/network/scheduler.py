@@ -93,7 +93,7 @@ class Task(Future[T]):
 
     __slots__ = ("_awaited", "_operation", "_scheduler", "last_error", "parent")
 
-    def __init__(self, scheduler: Scheduler, operation: Operation[T], parent: Task[Any] | None) -> None:
+    def __init__(self, scheduler: TaskScheduler, operation: Operation[T], parent: Task[Any] | None) -> None:
         super().__init__()
         self.parent = parent
         self.last_error: RayQueueError | None = None
@@ -156,7 +156,7 @@ class Timer:
         self.callback = None
 
 
-class Scheduler:
+class TaskScheduler:
     """Holds the pending work of one client.
 
     `call_soon` is safe in any thread and in signal handlers. All other methods need the driver's lock.

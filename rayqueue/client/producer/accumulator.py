@@ -36,7 +36,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.network.client import Connection
+from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
@@ -453,7 +453,7 @@ class PartitionQueue:
         self.sequence = SequenceState(topic.config.enable_idempotence, topic.config.max_in_flight)
         self.leader: Endpoint | None = None
         self.leader_epoch = -1
-        self.connection: Connection | None = None
+        self.connection: NodeConnection | None = None
         self.retry_at = 0.0
         self.failures = 0
         self.last_error: RayQueueError | None = None

@@ -213,7 +213,7 @@ class ProducerCore:
                     accumulator.append(batch, self._scheduler.now())
                     sender.on_append(batch)
         except BaseException:
-            # If the interrupt has left `Scheduler.busy` set, the scheduler recovers before it runs the sender.
+            # If the interrupt has left `TaskScheduler.busy` set, the scheduler recovers before it runs the sender.
             self._scheduler.call_soon(sender.run)
             raise
         if error is not None:

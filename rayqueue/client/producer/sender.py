@@ -16,7 +16,7 @@ from itertools import islice
 import msgspec
 
 from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
-from rayqueue.client.network.client import Channel, Connection
+from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Task, Timer
 from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
@@ -79,7 +79,7 @@ class InFlightRequest(msgspec.Struct, eq=False):
     their shared memory while the leader may still read it.
     """
 
-    connection: Connection
+    connection: NodeConnection
     sent_at: float
     batches: list[tuple[PartitionQueue, ProducerBatch]] = []
     size: int = 0
@@ -120,8 +120,8 @@ class Sender:
         self._producer_id, self._producer_epoch = NO_PRODUCER, 0
         self._producer_id_task: Task[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
-        self._windows: dict[Connection, int] = {}  # The number of further requests that each connection accepts.
-        self._shared_memory: dict[Connection, ClientMemory] = {}
+        self._windows: dict[NodeConnection, int] = {}  # The number of further requests that each connection accepts.
+        self._shared_memory: dict[NodeConnection, ClientMemory] = {}
         self._timer: Timer | None = None
         self._run_requested = False
         self._last_sent_at = self._last_leader_check = -math.inf
@@ -331,7 +331,7 @@ class Sender:
                 connection.on_close(partial(self._on_disconnected, connection))
                 connection.opened.add_done_callback(partial(self._on_connected, connection))
 
-    def _on_connected(self, connection: Connection) -> None:
+    def _on_connected(self, connection: NodeConnection) -> None:
         if not connection.ready:
             return
         try:
@@ -347,7 +347,7 @@ class Sender:
             self._open_window(connection)
 
     def _on_shared_memory(
-        self, connection: Connection, offer: SharedMemory | RayQueueError, _: Sequence[Buffer]
+        self, connection: NodeConnection, offer: SharedMemory | RayQueueError, _: Sequence[Buffer]
     ) -> None:
         if connection.closed:
             return
@@ -358,12 +358,12 @@ class Sender:
                 log.debug("Failed to share memory with %s, so batches use the socket: %s", connection.address, error)
         self._open_window(connection)
 
-    def _open_window(self, connection: Connection) -> None:
+    def _open_window(self, connection: NodeConnection) -> None:
         limit = 1 if self._config.acks == 0 else min(self._config.max_in_flight, connection.handshake.max_in_flight)
         self._windows[connection] = max(1, limit)
         self.request_run()
 
-    def _on_disconnected(self, connection: Connection) -> None:
+    def _on_disconnected(self, connection: NodeConnection) -> None:
         self._shared_memory.pop(connection, None)
         if self._windows.pop(connection, None) is None:
             return
@@ -416,7 +416,7 @@ class Sender:
 
         max_size = self._config.max_request_size
         while ready:
-            requests: dict[Connection, InFlightRequest] = {}
+            requests: dict[NodeConnection, InFlightRequest] = {}
             for queue in list(ready):
                 connection, state = queue.connection, queue.sequence
                 if not queue.slices and not state.batches:

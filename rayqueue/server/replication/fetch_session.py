@@ -49,7 +49,7 @@ MAX_SUBSCRIPTIONS_PER_PARTITION = 8
 SEND_OVERTIME_S = 0.02
 
 
-class Subscription(ABC):
+class PartitionSubscription(ABC):
     """The position of one reader in one partition.
 
     Attributes:
@@ -108,7 +108,7 @@ class Subscription(ABC):
         """Stops the partition from waking this subscription."""
 
 
-S = TypeVar("S", bound=Subscription)
+S = TypeVar("S", bound=PartitionSubscription)
 
 
 class FetchSession(Generic[S]):
@@ -126,15 +126,16 @@ class FetchSession(Generic[S]):
         self.manager = manager
         self.context = manager.context
         self.subscriptions: dict[int, S] = {}
-        self.ready: dict[Subscription, None] = {}
+        self.ready: dict[PartitionSubscription, None] = {}
         self.last_request_s = self.context.loop.time()
         self._connection = connection
         self._correlation_id = correlation_id
         self._response_type = response_type
         self.credit = 0
         self._final_parts: list[Any] = []
-        self._behind: dict[Subscription, None] = {}  # They wait for credit or for their turn to read from disk.
-        self._reading: Subscription | None = None
+        # These subscriptions wait for credit or for their turn to read from disk.
+        self._behind: dict[PartitionSubscription, None] = {}
+        self._reading: PartitionSubscription | None = None
         self._is_client = connection.principal is not Principal.MEMBER
         self._waits_for_turn = False
         self._charged_bytes = 0  # For the batches that are being read from disk, until they are sent.
@@ -236,7 +237,7 @@ class FetchSession(Generic[S]):
     def _resume(self) -> None:
         self.context.defer(self.context.sends, self.send)
 
-    def _take_batches(self, subscription: Subscription, limit: int) -> LogSlice | None:
+    def _take_batches(self, subscription: PartitionSubscription, limit: int) -> LogSlice | None:
         """Returns the subscription's next batches if they are in memory. Otherwise queues it for a read from disk."""
         batches, subscription.from_disk = subscription.from_disk, None
         if batches is not None:
@@ -258,7 +259,7 @@ class FetchSession(Generic[S]):
         """Returns whether the reassignment throttle applies to a subscription."""
         return False
 
-    async def _read_from_disk(self, subscription: Subscription) -> None:
+    async def _read_from_disk(self, subscription: PartitionSubscription) -> None:
         charges, max_bytes = self._connection.charges, self.context.config.fetch_max_bytes
         if self._is_client:
             await charges.wait_to_respond()
@@ -293,7 +294,7 @@ class FetchSession(Generic[S]):
             self._release_memory()
 
 
-class ConsumerSubscription(Subscription):
+class ConsumerSubscription(PartitionSubscription):
     """Sends committed batches.
 
     A consumer that maps the segment files receives only small batches at the tail of the log, because reading those
@@ -440,7 +441,7 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         subscription.wake()
 
 
-class ReplicaSubscription(Subscription):
+class ReplicaSubscription(PartitionSubscription):
     """Sends every batch that the leader has written, because it is the followers' acknowledgements that commit it."""
 
     def __init__(self, session: ReplicationSession, partition: Partition, request: ReplicatePartition) -> None:

@@ -173,7 +173,7 @@ class PendingBatch(msgspec.Struct):
 PendingAck = tuple[int, DelayedProduce, int]
 
 
-class ConsumerSubscription(Protocol):
+class SubscribedConsumer(Protocol):
     """The stream on which a replica sends one partition to one consumer."""
 
     mapped: bool
@@ -241,7 +241,7 @@ class Partition:
         self.producers = ProducerStateManager()
         self.pending: list[PendingBatch] = []
         self.recent_batches: dict[int, LogSlice] = {}
-        self.consumers: dict[ConsumerSubscription, None] = {}
+        self.consumers: dict[SubscribedConsumer, None] = {}
         self.suspect = ""
         self._context = context
         self._controller = controller
@@ -634,12 +634,12 @@ class Partition:
 
     # Serving consumers
 
-    def add_consumer(self, subscription: ConsumerSubscription) -> None:
+    def add_consumer(self, subscription: SubscribedConsumer) -> None:
         """Wakes the subscription whenever the watermarks, the files or the role of this replica change."""
         self.consumers[subscription] = None
         self._streaming_consumers += not subscription.mapped
 
-    def remove_consumer(self, subscription: ConsumerSubscription) -> None:
+    def remove_consumer(self, subscription: SubscribedConsumer) -> None:
         """Undoes `add_consumer`."""
         del self.consumers[subscription]
         self._streaming_consumers -= not subscription.mapped

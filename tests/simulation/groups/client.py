@@ -9,7 +9,7 @@ from rayqueue.client.consumer.commits import CommitManager
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.network.client import Channel, NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Cancelled, Future, Scheduler
+from rayqueue.client.network.scheduler import Cancelled, Future, TaskScheduler
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import BrokerNotAvailable, RayQueueError, RequestTimeout
 from rayqueue.protocol.controller import Endpoint
@@ -19,7 +19,7 @@ SendRequest = Callable[[int, Any, Callable[[Any], None]], None]
 
 
 class HeartbeatConnection:
-    """Replaces a `Connection` that carries heartbeats. The test completes `opened` and sets the two hooks.
+    """Replaces a `NodeConnection` that carries heartbeats. The test completes `opened` and sets the two hooks.
 
     Attributes:
         transmit: Receives each heartbeat.
@@ -63,7 +63,7 @@ class MessageNetwork(NetworkClient):
     def __init__(
         self,
         config: ConsumerConfig,
-        scheduler: Scheduler,
+        scheduler: TaskScheduler,
         send_request: SendRequest,
         connect: Callable[[HeartbeatConnection], None],
         seed: int,
@@ -99,7 +99,7 @@ class GroupClient:
         seed: int = 0,
     ) -> None:
         config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
-        self.scheduler = Scheduler(clock)
+        self.scheduler = TaskScheduler(clock)
         self.metadata = ClusterMetadata(MessageNetwork(config, self.scheduler, send_request, connect, seed))
         self.membership = GroupMembership(self.metadata, config, on_change)
         self.commits = CommitManager(self.metadata, self.membership)

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from rayqueue.client.network.scheduler import Cancelled, Future, Scheduler
+from rayqueue.client.network.scheduler import Cancelled, Future, TaskScheduler
 from rayqueue.errors import (
     FencedInstance,
     IllegalGeneration,
@@ -74,7 +74,7 @@ class KafkaConsumer(ABC):
         self.member_id, self.epoch, self.is_leaving = "", JOIN_EPOCH, False
         self.positions: dict[GroupPartition, int | None] = {}
         self._coordinator: int | None = None
-        self._tasks = Scheduler(lambda: self._clock.now_ms() / 1000)
+        self._tasks = TaskScheduler(lambda: self._clock.now_ms() / 1000)
         self.process = Process(self._cluster.scheduler, self._clock, self, self._step, lambda: None, lambda _: None)
         self._reset()
         self._application = self._tasks.start(self._run())

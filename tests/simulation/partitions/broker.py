@@ -244,7 +244,7 @@ class ReplicaProcess:
         manager.unclean_start = state.unclean
         manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
-        scheduler = net_scheduler.Scheduler(self.loop.time, self.loop.time)
+        scheduler = net_scheduler.FairScheduler(self.loop.time, self.loop.time)
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN, scheduler=scheduler)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
         broker.network.listeners[broker_id] = self.loop, self._server

@@ -10,7 +10,7 @@ from collections import deque
 from random import Random
 from typing import Any
 
-from rayqueue.net.connection import ClientConnection, Connection, Connector
+from rayqueue.net.connection import ClientConnection, Connector, FramedConnection
 from rayqueue.net.server import Server
 from tests.simulation.framework import Address, Network, Scheduler
 from tests.simulation.partitions.event_loop import EventLoop
@@ -63,7 +63,7 @@ class Transport(asyncio.Transport):
     peer: Transport
 
     def __init__(
-        self, network: TcpNetwork, address: Address, peer: Address, loop: EventLoop, protocol: Connection
+        self, network: TcpNetwork, address: Address, peer: Address, loop: EventLoop, protocol: FramedConnection
     ) -> None:
         super().__init__()
         self.link = address, peer

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rayqueue.client.network.client import Connection, NetworkClient
+from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Operation, Scheduler
+from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.net import framing
@@ -30,7 +30,7 @@ class FakeTransport:
     is_local = in_foreground = False
     unsent_bytes = 0
 
-    def __init__(self, network: FakeNetwork, connection: Connection) -> None:
+    def __init__(self, network: FakeNetwork, connection: NodeConnection) -> None:
         self.connection = connection
         self.port = connection.endpoint.port
         self.closed = False
@@ -100,11 +100,11 @@ class FakeNetwork:
         self.frozen: set[int] = set()
         self.transports: deque[FakeTransport] = deque()
         self.chunk_bytes = itertools.repeat(1 << 30)
-        self.scheduler = Scheduler(lambda: self.now)
+        self.scheduler = TaskScheduler(lambda: self.now)
         self.client = NetworkClient(config, self.scheduler, self._open_transport, seed=seed)
         self.metadata = ClusterMetadata(self.client)
 
-    def _open_transport(self, connection: Connection) -> FakeTransport:
+    def _open_transport(self, connection: NodeConnection) -> FakeTransport:
         self.transports.append(FakeTransport(self, connection))
         return self.transports[-1]
 

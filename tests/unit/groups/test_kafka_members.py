@@ -15,7 +15,7 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     InitialTopic,
     OffsetFetchRequest,
-    Subscription,
+    SubscribedExpression,
 )
 from tests.unit.groups.harness import OK, Member, Shard, topic_id
 
@@ -164,5 +164,7 @@ def test_commit_needs_the_partition_or_the_current_epoch(shard):
 
 def test_partitions_of_a_kafka_members_topic_are_not_new_to_a_native_member(shard):
     a = KafkaMember(shard, "a")
-    Member(shard, "native", "t", subscriptions=[Subscription("t", [InitialTopic(topic_id("t"), "t", 2)])]).join()
+    Member(
+        shard, "native", "t", subscriptions=[SubscribedExpression("t", [InitialTopic(topic_id("t"), "t", 2)])]
+    ).join()
     assert shard.call(OffsetFetchRequest("g", a.assignment, "native")).new_partitions == []

@@ -16,7 +16,7 @@ from rayqueue.protocol.groups import (
     ListGroupsRequest,
     OffsetCommitRequest,
     OffsetFetchRequest,
-    Subscription,
+    SubscribedExpression,
 )
 from rayqueue.server.groups.coordinator import MAX_EXPIRED_RECORDS_PER_STEP, TopicsChanged
 from tests.unit.groups.harness import OK, Member, Shard, join_all, stabilize, topic, topic_id
@@ -246,7 +246,7 @@ def subscriber(shard: Shard, member_id: str, expression: str, **initial: int) ->
     """Joins a member that subscribed to `expression` when the matching topics had these numbers of partitions."""
     topics = [InitialTopic(topic_id(name), name, count) for name, count in initial.items()]
     names = list(initial) if expression.startswith("^") else [expression]
-    return join_all(Member(shard, member_id, *names, subscriptions=[Subscription(expression, topics)]))[0]
+    return join_all(Member(shard, member_id, *names, subscriptions=[SubscribedExpression(expression, topics)]))[0]
 
 
 def new_partitions(shard: Shard, member_id: str, name: str, count: int) -> list[int]:

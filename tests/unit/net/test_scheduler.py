@@ -16,8 +16,8 @@ from rayqueue.net.scheduler import (
     LONG_HANDLER_S,
     ROUND_S,
     TURN_S,
+    FairScheduler,
     Principal,
-    Scheduler,
     Share,
     map_in_steps,
 )
@@ -29,7 +29,7 @@ class Process:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.steps: list[Any] = []
-        self.scheduler = Scheduler(lambda: self.now_s, lambda: self.now_s)
+        self.scheduler = FairScheduler(lambda: self.now_s, lambda: self.now_s)
 
     def work(self, name: Any, seconds: float) -> None:
         self.steps.append(name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from rayqueue.net.scheduler import Principal, Scheduler, Share
+from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.server.replication.client_reads import ClientReadQueue
 
 TIMEOUT_S = 30.0
@@ -13,7 +13,7 @@ TIMEOUT_S = 30.0
 
 def test_connections_take_turns() -> None:
     async def run() -> list[str]:
-        queue, scheduler, started = ClientReadQueue(1), Scheduler(lambda: 0.0), []
+        queue, scheduler, started = ClientReadQueue(1), FairScheduler(lambda: 0.0), []
 
         def start(name: str) -> asyncio.Future[None]:
             started.append(name)
