@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
@@ -12,7 +13,7 @@ from msgspec import inspect
 
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
 from rayqueue.format.batch_header import COMPRESSION_CODES
-from rayqueue.net.scheduler import ITEMS_PER_STEP
+from rayqueue.net.scheduler import ITEMS_PER_STEP, ROUND_S
 from rayqueue.protocol import controller, groups, replica
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
@@ -20,6 +21,8 @@ from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
 from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
 from rayqueue.server.replication.fetch_session import MAX_SUBSCRIPTIONS_PER_PARTITION
 from rayqueue.server.replication.log_validator import LogValidator
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import unique_name
 from tests.raw_connection import call
@@ -95,6 +98,23 @@ def test_connection_cannot_subscribe_to_one_partition_many_times(wire: WireClien
     }
     reader.connection.send(FETCH, FetchRequest(wanted[-1:], [1], 0))
     assert [(part.subscription, part.error) for part in reader.receive()] == [(count, 0)]
+
+
+def test_request_with_many_batches_takes_turns_and_is_not_overtaken(wire: WireClient, topic: TopicInfo, monkeypatch):
+    validate, write_pending, events = LogValidator.validate, Partition.write_pending, []
+
+    def validate_slowly(*arguments: object) -> object:
+        events.append("v")
+        time.sleep(ROUND_S / BATCHES_PER_STEP)  # Each step then uses a whole round of the scheduler.
+        return validate(*arguments)
+
+    monkeypatch.setattr(LogValidator, "validate", validate_slowly)
+    monkeypatch.setattr(Partition, "write_pending", lambda partition: events.append("w") or write_pending(partition))
+    connection, count = wire.connect(topic), 10 * BATCHES_PER_STEP
+    send(connection, [batch_of(topic, [b"a"])] * count)
+    send(connection, [batch_of(topic, [b"b"])])
+    assert [result.base_offset for _ in range(2) for result in receive_results(connection)] == list(range(count + 1))
+    assert max(map(len, "".join(events).split("w"))) <= 2 * BATCHES_PER_STEP
 
 
 def test_partition_rejects_a_new_producer_while_too_many_are_active(tmp_path):

@@ -117,7 +117,7 @@ class ProduceApi:
         """Converts the batches to Arrow, and sets the error of those that are invalid. Any thread may call it.
 
         Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error. So do
-        the batches beyond the number that a native request may have, because they are all appended in one step.
+        the batches beyond the number that a native request may have.
         """
         now_ms = int(self._context.wall_clock() * 1000)
         batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
@@ -162,6 +162,7 @@ class ProduceApi:
         charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)
         charges.hold(size)
         delayed = self._partitions.manager.append(
+            request.connection,
             [batch for _, batch, _ in converted],
             [data for _, _, data in converted],
             request.body["acks"],

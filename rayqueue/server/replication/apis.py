@@ -90,6 +90,7 @@ class ProduceSession:
             on_written = partial(connection.charges.release, size)
         connection.request_started()
         delayed = self._manager.append(
+            connection,
             request.batches,
             buffers,
             request.acks,

@@ -23,6 +23,7 @@ T = TypeVar("T")
 Callbacks = dict[Callable[[], None], None]
 
 TICK_INTERVAL_S = 0.05
+WRITE_SLICE_S = 0.02
 WRITE_THREADS = 3
 READ_THREADS = 3
 VALIDATION_THREADS = 2
@@ -76,6 +77,9 @@ class ReplicaContext:
     3. `responses` answer producers.
     4. `cleanups` do what no peer waits for, such as writing index entries.
 
+    The writes of one iteration stop after `WRITE_SLICE_S`. The other phases then run, and the remaining writes continue
+    in the next iteration. Heartbeats therefore do not wait for a write to each of many partitions.
+
     Args:
         broker_id: The broker of this process.
         incarnation: The id of this process.
@@ -84,6 +88,7 @@ class ReplicaContext:
         directory: The broker's directory.
         wall_clock: Returns the time since the epoch, in seconds.
         on_write_failure: Called with the size in bytes and the error message of each append that the disk rejects.
+        clock: Returns the elapsed time in seconds. Unlike the loop's time, it advances during an iteration.
 
     Attributes:
         disk_space: The free space of the broker's disk.
@@ -101,6 +106,7 @@ class ReplicaContext:
         directory: str,
         wall_clock: Callable[[], float] = time.time,
         on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self.broker_id = broker_id
         self.incarnation = incarnation
@@ -130,6 +136,7 @@ class ReplicaContext:
         self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
         self.copy_slot = asyncio.Lock()  # A full disk has room for the copy of only one segment.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
+        self._clock = clock
         self._deferred_work_scheduled = False
         self._ticking: dict[Callable[[float], bool], None] = {}
         self._tick_timer: asyncio.TimerHandle | None = None
@@ -143,12 +150,22 @@ class ReplicaContext:
             self.loop.call_soon(self._run_deferred_work)
 
     def _run_deferred_work(self) -> None:
-        while phase := self.writes or self.sends or self.responses or self.cleanups:
+        if self.writes:
+            end_s = self._clock() + WRITE_SLICE_S
+            for callback in list(self.writes):
+                del self.writes[callback]
+                callback()
+                if self._clock() >= end_s:
+                    break
+        while phase := self.sends or self.responses or self.cleanups:
             callbacks = list(phase)
             phase.clear()
             for callback in callbacks:
                 callback()
-        self._deferred_work_scheduled = False
+        if self.writes:
+            self.loop.call_soon(self._run_deferred_work)
+        else:
+            self._deferred_work_scheduled = False
 
     def tick(self, callback: Callable[[float], bool]) -> None:
         """Calls `callback` with the loop's time every `TICK_INTERVAL_S` until it returns False.

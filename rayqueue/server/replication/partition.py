@@ -750,8 +750,9 @@ class Partition:
         self._adopt_watermarks(log, part)
 
     def _adopt_watermarks(self, log: Log, part: ReplicatePart) -> None:
-        self._logs_match = True
-        self._adopt_loss_epoch(log)
+        if not self._logs_match:
+            self._logs_match = True
+            self._adopt_loss_epoch(log)  # Only a new leader epoch changes it, and that ends the subscription.
         self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
         self._leader_log_start = max(self._leader_log_start, part.log_start)
         self._advance_as_follower(log)

@@ -12,7 +12,7 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import islice
 
@@ -34,6 +34,7 @@ from rayqueue.format.schemas import deserialize_schema
 from rayqueue.format.segment import LogSlice
 from rayqueue.net.connection import Connector
 from rayqueue.net.framing import Buffer
+from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.metrics import ReplicaMetrics
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, MappedReads, ProduceBatch
@@ -61,6 +62,7 @@ logger = logging.getLogger(__name__)
 # The loop validates this many bytes of a request itself, because a thread switch would cost more than the work. Larger
 # requests go to the validation pool. So do compressed batches, whose size does not show how much work they are.
 MAX_INLINE_VALIDATION_BYTES = 4 << 20
+BATCHES_PER_STEP = 32  # A request with more batches is validated in several turns of its connection.
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
 PARTITIONS_PER_METADATA_STEP = 500
@@ -176,6 +178,7 @@ class ReplicaManager:
 
     def append(
         self,
+        connection: ServerConnection,
         batches: Sequence[ProduceBatch],
         data: Sequence[Buffer],
         acks: int,
@@ -185,9 +188,10 @@ class ReplicaManager:
         internal_topics_allowed: bool = False,
         on_written: Callable[[], None] | None = None,
     ) -> DelayedProduce:
-        """Validates batches and appends them at the end of this loop iteration, in the order of the calls.
+        """Validates batches and queues them for their logs. The batches of one connection keep their order.
 
         Args:
+            connection: The connection on which the request arrived. Its next request may have to wait for this one.
             batches: The description of each batch. There must be at least one.
             data: The Arrow IPC message of each batch.
             acks: 0 or 1 to wait for the leader, or -1 to wait for all in-sync replicas.
@@ -201,12 +205,33 @@ class ReplicaManager:
         """
         context = self.context
         request = DelayedProduce(len(batches), acks, context.loop.time() + timeout_ms / 1000, on_complete)
+        steps = self._queue_batches(request, batches, data, internal_topics_allowed, on_written)
+        if len(batches) <= BATCHES_PER_STEP:
+            next(steps, None)
+        else:
+            connection.pause_reading()  # The next request must not overtake this one.
+            connection.start_handler(_run_steps(steps, connection), connection.request_bytes)
+        return request
+
+    def _queue_batches(
+        self,
+        request: DelayedProduce,
+        batches: Sequence[ProduceBatch],
+        data: Sequence[Buffer],
+        internal_topics_allowed: bool,
+        on_written: Callable[[], None] | None,
+    ) -> Iterator[None]:
+        """Passes the batches to their partitions, and yields between steps of `BATCHES_PER_STEP` batches."""
+        context = self.context
         wall_ms = int(context.wall_clock() * 1000)
         inline_bytes = 0
         deferred: list[tuple[Partition, PendingBatch, Buffer]] = []
         for index, batch in enumerate(batches):
+            if index and not index % BATCHES_PER_STEP:
+                yield
             try:
-                partition = self.get_partition(batch.topic_id, batch.partition)
+                key = batch.topic_id, batch.partition
+                partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
                 if partition.topic.name in INTERNAL_TOPICS and not internal_topics_allowed:
                     raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
                 pending = PendingBatch(request, index, batch, None)
@@ -224,8 +249,7 @@ class ReplicaManager:
         if deferred:
             context.spawn(self._validate_on_pool(deferred, wall_ms, on_written))
         elif on_written is not None:
-            context.defer(context.cleanups, on_written)
-        return request
+            context.defer(context.writes, on_written)
 
     async def _validate_on_pool(
         self,
@@ -257,7 +281,7 @@ class ReplicaManager:
             )
             context.defer(context.writes, partition.write_pending)
         if on_written is not None:
-            context.defer(context.cleanups, on_written)
+            context.defer(context.writes, on_written)
 
     async def read(
         self, partition: Partition, offset: int, max_bytes: int, end: int = -1, *, for_follower: bool = False
@@ -580,6 +604,15 @@ class ReplicaManager:
         await asyncio.gather(*self._closing.values())
         self.context.close()
         return self._started and all(flushed)
+
+
+async def _run_steps(steps: Iterator[None], connection: ServerConnection) -> None:
+    """Runs the steps of a request, and then lets its connection continue with the next request."""
+    try:
+        for _ in steps:
+            await asyncio.sleep(0)
+    finally:
+        connection.resume_reading()
 
 
 def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoint]:

@@ -238,6 +238,7 @@ class ReplicaProcess:
             broker.files,
             DIRECTORY,
             lambda: broker.clock.wall_ms() / 1000,
+            clock=self.loop.time,
         )
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, 0, connector, self._call, self._on_log_failure)
