@@ -334,7 +334,9 @@ class Consumer:
         return [] if subscription is None else subscription.expressions()
 
     async def unsubscribe(self) -> None:
-        """Stops reading all partitions, runs `on_revoke` and leaves the group."""
+        """Stops reading all partitions, runs `on_revoke` and leaves the group. See `rayqueue.Consumer.unsubscribe`."""
+        if sys.exception() is not None:
+            await self._driver.run(self._core.discard_latest_result())
         self._rewind_after_failure()
         try:
             await self._driver.run(self._core.revoke_all())

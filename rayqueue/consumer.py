@@ -151,7 +151,12 @@ class Consumer:
         return [] if subscription is None else subscription.expressions()
 
     def unsubscribe(self) -> None:
-        """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later."""
+        """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later.
+
+        While an exception is being handled, as in a `finally` block, the latest records are not committed.
+        """
+        if sys.exception() is not None:
+            self._driver.run(self._core.discard_latest_result())
         try:
             self._driver.run(self._core.revoke_all())
             self._run_callbacks(nested=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import wraps
 from random import Random
 from typing import Any
@@ -256,7 +257,7 @@ async def _read_with_iteration(consumer: aio.Consumer) -> None:
     await asyncio.gather(anext(consumer.iter_batches()))
 
 
-@pytest.mark.parametrize("ending", ["cancelled", "cancelled without waiting", "failed", "finished"])
+@pytest.mark.parametrize("ending", ["cancelled", "cancelled without waiting", "caught", "failed", "finished"])
 @pytest.mark.parametrize("read", [_read_with_consume, _read_with_wait_for, _read_with_iteration])
 @on_event_loop
 async def test_records_of_a_cancelled_or_failed_task_are_not_committed(env: Env, group, read, ending):
@@ -268,7 +269,10 @@ async def test_records_of_a_cancelled_or_failed_task_are_not_committed(env: Env,
         received.set()
         if ending == "failed":
             raise ValueError("The database is down.")
-        if ending != "finished":
+        if ending == "caught":
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        elif ending != "finished":
             await asyncio.Event().wait()
 
     async with aio.Consumer(topic, bootstrap_servers=env.servers, group_id=group, auto_offset_reset="earliest") as one:
@@ -297,8 +301,9 @@ async def test_successor_of_a_failed_task_receives_its_records(env: Env, group):
         assert [(await one.poll(TIMEOUT)).offset for _ in range(2)] == [1, 2]
 
 
+@pytest.mark.parametrize("method", ["close", "unsubscribe"])
 @on_event_loop
-async def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group):
+async def test_leaving_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group, method):
     topic = env.topic()
     env.fill(topic, 3)
     consumer = consumer_of(env, topic, group_id=group)
@@ -307,5 +312,6 @@ async def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: E
             assert [(await consumer.poll(TIMEOUT)).offset for _ in range(2)] == [0, 1]
             raise ValueError("The database is down.")
         finally:
-            await consumer.close()
+            await getattr(consumer, method)()
+    await consumer.close()
     assert env.admin.describe_group(group).offsets[0].committed == 1

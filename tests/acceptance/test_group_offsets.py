@@ -255,7 +255,8 @@ def test_any_sequence_of_calls_commits_what_the_model_predicts(env: Env, soak):
 
 
 @pytest.mark.blocking_only
-def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group):
+@pytest.mark.parametrize("method", ["close", "unsubscribe"])
+def test_leaving_in_a_finally_block_does_not_commit_the_failed_record(env: Env, group, method):
     topic = env.topic()
     env.fill(topic, 3)
     consumer = env.consumer(topic, group_id=group)
@@ -264,5 +265,5 @@ def test_close_in_a_finally_block_does_not_commit_the_failed_record(env: Env, gr
             assert [consumer.poll(TIMEOUT).offset for _ in range(2)] == [0, 1]
             raise ValueError("The database is down.")
         finally:
-            consumer.close()
+            getattr(consumer, method)()
     assert env.admin.describe_group(group).offsets[0].committed == 1

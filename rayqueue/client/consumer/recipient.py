@@ -69,6 +69,8 @@ class Recipient:
             # asyncio does not log an exception that has been retrieved, so it is logged here.
             message = "Task %r failed while it was processing records. The consumer will not commit them."
             log.warning(message, task.get_name(), exc_info=error)
+        elif task.cancelling() > self._cancel_requests:  # The task has caught its cancellation and returned.
+            self._has_failed = True
 
 
 class _NotesCaller:
