@@ -7,6 +7,7 @@ existing cluster, because a job with old arguments could otherwise undo the chan
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.topic import TopicConfig
@@ -25,15 +26,25 @@ def deleting_changes(before: TopicConfig, after: TopicConfig) -> list[str]:
     return [name for name, deletes in changes.items() if deletes]
 
 
-def weakening_changes(before: BrokerConfig, after: BrokerConfig) -> list[str]:
-    """Returns the names of the changed cluster settings that can delete records or that remove a protection."""
+def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterable[int]) -> list[str]:
+    """Returns the names of the changed cluster settings that can delete records or that remove a protection.
+
+    Args:
+        before: The current settings.
+        after: The new settings.
+        factors: The replication factors of the existing topics that inherit `min.insync.replicas`.
+    """
     old, new = TopicConfig.parse(before.topic_defaults), TopicConfig.parse(after.topic_defaults)
     # A topic can have its own cleanup policy and still inherit the limits, so the limits count under every policy.
     both = {"cleanup.policy": "compact,delete"}
     limits = deleting_changes(*(TopicConfig.parse(one.topic_defaults | both) for one in (before, after)))
     changes = {
         "offsets.retention.minutes": after.offsets_retention_minutes < before.offsets_retention_minutes,
-        "min.insync.replicas": _min_insync_replicas(after) < _min_insync_replicas(before),
+        "default.replication.factor": _default_factor(after) < _default_factor(before),
+        "min.insync.replicas": any(
+            _min_insync_replicas(after, factor) < _min_insync_replicas(before, factor)
+            for factor in {_default_factor(after), *factors}
+        ),
         "unclean.leader.election.enable": new.unclean_leader_election_enable > old.unclean_leader_election_enable,
         "flush.messages": new.flush_messages > old.flush_messages,
         "flush.ms": new.flush_ms > old.flush_ms,
@@ -48,7 +59,10 @@ def _is_lower(before: int, after: int) -> bool:
     return (math.inf if after < 0 else after) < (math.inf if before < 0 else before)
 
 
-def _min_insync_replicas(config: BrokerConfig) -> int:
-    """Returns the value for a topic with the default replication factor."""
-    factor = config.default_replication_factor or DEFAULT_REPLICAS_MAX
-    return int(config.topic_defaults.get("min.insync.replicas", max(1, min(factor, DEFAULT_REPLICAS_MAX) - 1)))
+def _default_factor(config: BrokerConfig) -> int:
+    return config.default_replication_factor or DEFAULT_REPLICAS_MAX
+
+
+def _min_insync_replicas(config: BrokerConfig, factor: int) -> int:
+    """Returns the value that a topic with this replication factor inherits."""
+    return int(config.topic_defaults.get("min.insync.replicas", max(1, factor - 1)))

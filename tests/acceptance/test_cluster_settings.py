@@ -83,6 +83,7 @@ def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
         {"delete.retention.ms": 1},
         {"offsets.retention.minutes": 1},
         {"min.insync.replicas": 1},
+        {"default.replication.factor": 2},
         {"unclean.leader.election.enable": True},
         {"flush.messages": None},
         {"console.read.only": False},
@@ -91,6 +92,13 @@ def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
             InProcessCluster(tmp_path, config=weaker).start()
     with running(tmp_path, stored) as env:
         assert changed(env.admin) == before
+
+
+def test_start_cannot_lower_min_insync_replicas_of_a_topic_with_more_replicas_than_the_default(tmp_path):
+    with running(tmp_path, {"default.replication.factor": 2}, brokers=3) as env:
+        env.admin.create_topic("important", replication_factor=3)
+    with pytest.raises(errors.ConfigError), InProcessCluster(tmp_path, 3, {"min.insync.replicas": 1}):
+        pass
 
 
 def test_supplied_token_is_required_at_every_start_and_is_not_stored(tmp_path):

@@ -177,7 +177,8 @@ def _next_version(stored: SettingsRecord, changed: SettingsRecord) -> SettingsRe
 
 def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
     stored, changed = state.settings, _change(state, request.changes or {})
-    names = weakening_changes(state.config, changed.config()) if stored.version else []
+    factors = {topic.smallest_factor for topic in state.topics.values() if MIN_INSYNC_REPLICAS not in topic.overrides}
+    names = weakening_changes(state.config, changed.config(), factors) if stored.version else []
     if request.has_token is False and stored.token is not TokenSource.NONE:
         names.append(TOKEN)
     if names:
