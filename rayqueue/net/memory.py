@@ -117,7 +117,7 @@ class MemoryAccount:
             waiting.pop(chosen)[1]()
 
     def _evict_stalled(self) -> None:
-        # Responses other than fetches never wait, so peers get less time to read when there are far too many bytes.
+        # Most responses never wait, so peers get less time to read when there are far too many bytes.
         response_checks = 1 if self.unsent_bytes >= self.limit_bytes else STALLED_CHECKS
         requests_are_full = self.requests_are_full
         # The peers are not to blame if reads from disk take most of the budget.
@@ -211,7 +211,7 @@ class Charges:
     # Responses
 
     async def wait_to_respond(self) -> None:
-        """Returns when a fetch may read records."""
+        """Returns when a handler may read records or build another large response."""
         while self.account.fetches_must_wait:
             future = asyncio.get_running_loop().create_future()
             self.account.waiting_to_respond.append(future)

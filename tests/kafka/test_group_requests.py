@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from rayqueue.errors import (
@@ -225,3 +227,13 @@ def test_empty_group_id_can_have_offsets_but_no_members(env):
 def test_invalid_consumer_heartbeat_is_rejected(env, invalid):
     body = {"member_id": "a", "subscribed_topic_names": ["t"], **invalid}
     assert Group(env).call(apis.CONSUMER_GROUP_HEARTBEAT, **body)["error_code"] == ProtocolError.code
+
+
+def test_rejected_joins_and_commits_are_counted_with_their_messages(env, group):
+    def counts():
+        return Counter({(one.topic, one.error): one.count for one in env.admin.describe_health().rejections})
+
+    topic, before = env.topic(), counts()
+    assert group.join(topic, session_timeout=0)["error_code"]
+    assert group.commit([(topic, 0, "x" * 5000)]) == [ErrorCode.OFFSET_METADATA_TOO_LARGE]
+    assert counts() - before == {("", "InvalidSessionTimeout"): 1, (topic, "RecordTooLarge"): 1}

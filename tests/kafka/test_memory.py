@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
+
+import pytest
 
 from rayqueue import AdminClient
 from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.kafka import apis
+from rayqueue.server.kafka.server import MAX_LARGE_RESPONSES
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import FETCH_VERSION, RawKafkaConnection, build_batch, fetch_request, parse_records
@@ -40,3 +43,37 @@ def test_fetch_shrinks_and_then_waits_as_the_memory_fills(tmp_path):
             response = connection.receive(apis.FETCH, FETCH_VERSION, correlation_id)
             assert len(parse_records(response["responses"][0]["partitions"][0]["records"])) > 40
             wait_until(lambda: not account.response_bytes and not account.request_bytes, TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    ("api", "version", "body"),
+    [
+        (apis.OFFSET_FETCH, 7, {"group_id": "g", "topics": None}),
+        (apis.DESCRIBE_GROUPS, 5, {"groups": ["g"]}),
+        (apis.DESCRIBE_CONFIGS, 4, {"resources": [{"resource_type": 2, "resource_name": "t"}]}),
+    ],
+    ids=["OffsetFetch", "DescribeGroups", "DescribeConfigs"],
+)
+def test_large_responses_wait_for_memory_and_are_built_a_few_at_a_time(tmp_path, api, version, body):
+    with InProcessCluster(tmp_path, config={"queued.max.bytes": LIMIT_BYTES}) as cluster, ExitStack() as stack:
+        replica = cluster._replicas[0, 0]
+        account = replica.server.memory
+
+        def charge(size: int) -> None:
+            account.response_bytes += size
+            account.update()
+
+        connections = [
+            stack.enter_context(closing(RawKafkaConnection("127.0.0.1", replica.port)))
+            for _ in range(2 * MAX_LARGE_RESPONSES)
+        ]
+        connections[0].call(api, body, version)  # This loads the schemas.
+        replica.call_on_loop(lambda: charge(LIMIT_BYTES))
+        correlation_ids = [connection.send(api, body, version) for connection in connections]
+        wait_until(lambda: len(account.waiting_to_respond) >= MAX_LARGE_RESPONSES, TIMEOUT)
+        stack.enter_context(closing(RawKafkaConnection("127.0.0.1", replica.port))).call(apis.METADATA, {"topics": []})
+        assert len(account.waiting_to_respond) == MAX_LARGE_RESPONSES
+
+        replica.call_on_loop(lambda: charge(-LIMIT_BYTES))
+        for connection, correlation_id in zip(connections, correlation_ids, strict=True):
+            connection.receive(api, version, correlation_id)

@@ -272,6 +272,7 @@ def test_fetch_does_not_return_a_corrupt_batch(start_cluster):
     assert values_of(connection.fetch(topic, 0)) == [b"0"]
     assert connection.fetch(topic, 1)["error_code"] == errors.CorruptRecord.code
     assert values_of(connection.fetch(topic, 2)) == [b"2"]
+    assert [(one.topic, one.error) for one in env.admin.describe_health().rejections] == [(topic, "CorruptRecord")]
 
 
 def test_special_timestamps_are_listed(env):

@@ -177,7 +177,7 @@ class AdminApis:
         server.register(apis.CREATE_PARTITIONS, self._create_partitions)
         server.register(apis.DESCRIBE_TOPIC_PARTITIONS, self._describe_topic_partitions)
         server.register(apis.LIST_CONFIG_RESOURCES, self._list_config_resources)
-        server.register(apis.DESCRIBE_CONFIGS, self._describe_configs)
+        server.register(apis.DESCRIBE_CONFIGS, self._describe_configs, large_response=True)
         server.register(apis.ALTER_CONFIGS, partial(self._alter_configs, is_incremental=False))
         server.register(apis.INCREMENTAL_ALTER_CONFIGS, partial(self._alter_configs, is_incremental=True))
         server.register(apis.ELECT_LEADERS, self._elect_leaders)

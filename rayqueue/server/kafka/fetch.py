@@ -191,6 +191,8 @@ class FetchApi:
                     try:
                         await self._read(fetch, delayed, size)
                     except RayQueueError as error:
+                        if isinstance(error, CorruptRecord | StorageError):  # A consumer handles the others itself.
+                            request.connection.count_rejection(self._partitions.topic_name(fetch.key), error)
                         # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
                         code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
                         fetch.response["error_code"], fetch.batches, size.is_complete = code, [], True

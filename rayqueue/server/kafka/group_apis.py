@@ -11,7 +11,7 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -29,6 +29,7 @@ from rayqueue.errors import (
     RequestTimeout,
     StaleMemberEpoch,
     UnknownTopicOrPartition,
+    from_code,
 )
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.scheduler import map_in_steps
@@ -45,8 +46,6 @@ from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
 from rayqueue.server.process import ServerProcess
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_S = 5.0
 REQUEST_TIMEOUT_S = 20.0
@@ -72,6 +71,14 @@ COMMIT_ERRORS = {
 }
 # Old consumers without a group store offsets under the empty id (KIP-289). That group cannot have members.
 _ALLOW_EMPTY_GROUP_ID = (kafka_groups.KAFKA_COMMIT, rpc.OFFSET_FETCH, rpc.DESCRIBE_GROUP, rpc.DELETE_GROUP)
+# These handlers receive all offsets or members of a group, or all groups, however small the request is.
+_READ_STORED_STATE = (
+    apis.OFFSET_FETCH,
+    apis.OFFSET_DELETE,
+    apis.LIST_GROUPS,
+    apis.DESCRIBE_GROUPS,
+    apis.CONSUMER_GROUP_DESCRIBE,
+)
 
 
 class LocalGroupCoordinator:
@@ -180,7 +187,7 @@ class GroupApis:
             apis.CONSUMER_GROUP_DESCRIBE: self._consumer_group_describe,
             apis.DELETE_GROUPS: self._delete_groups,
         }.items():
-            server.register(api, partial(_or_error, handler))
+            server.register(api, partial(_or_error, handler), large_response=api in _READ_STORED_STATE)
 
     # Classic groups
 
@@ -207,7 +214,7 @@ class GroupApis:
         try:
             response = await self._coordinator.call(kafka_groups.JOIN_GROUP, join, timeout_s)
         except RayQueueError as error:
-            return {**_error(error), "member_id": join.member_id}
+            return {**_reject(request, error), "member_id": join.member_id}
         if response.generation == kafka_groups.NO_GENERATION:
             return {"error_code": ErrorCode.MEMBER_ID_REQUIRED, "member_id": response.member_id}
         return {
@@ -355,12 +362,25 @@ class GroupApis:
             body.get("group_instance_id") or "",
         )
         try:
-            errors = iter((await self._coordinator.call(kafka_groups.KAFKA_COMMIT, commit)).errors)
+            response = await self._coordinator.call(kafka_groups.KAFKA_COMMIT, commit)
         except RayQueueError as error:
+            request.connection.count_rejection("", error)
             code = ErrorCode.INVALID_COMMIT_OFFSET_SIZE if isinstance(error, RecordTooLarge) else error_code(error.code)
             return _partition_errors(body["topics"], [code] * len(partitions))
+        self._count_rejected_offset(request, offsets, response)
+        errors = iter(response.errors)
         codes = [UnknownTopicOrPartition.code if partition is None else next(errors) for partition, _ in partitions]
         return _partition_errors(body["topics"], [COMMIT_ERRORS.get(code, code) for code in codes])
+
+    def _count_rejected_offset(
+        self, request: KafkaRequest, offsets: list[CommittedOffset], response: rpc.OffsetCommitResponse
+    ) -> None:
+        """Counts the first offset of a commit that was rejected for another reason than a rebalance."""
+        for offset, code, message in zip(offsets, response.errors, response.messages, strict=True):
+            if code and code != PartitionNotOwned.code:
+                topic = self._loader.state.topics_by_id.get(offset.topic_id)
+                request.connection.count_rejection(topic.name if topic else "", from_code(code, message))
+                return
 
     async def _offset_fetch(self, request: KafkaRequest) -> Message:
         if "groups" not in request.body:
@@ -474,7 +494,7 @@ class GroupApis:
                 "members": [_describe_classic_member(member, group.group_type) for member in group.members],
             }
 
-        return {"groups": await _for_each_group(request.body["groups"], describe)}
+        return {"groups": await _for_each_group(request, request.body["groups"], describe)}
 
     async def _consumer_group_describe(self, request: KafkaRequest) -> Message:
         async def describe(group_id: str) -> Message:
@@ -491,14 +511,14 @@ class GroupApis:
                 "members": [_describe_consumer_member(member) for member in group.members],
             }
 
-        return {"groups": await _for_each_group(request.body["group_ids"], describe)}
+        return {"groups": await _for_each_group(request, request.body["group_ids"], describe)}
 
     async def _delete_groups(self, request: KafkaRequest) -> Message:
         async def delete(group_id: str) -> Message:
             await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id))
             return {}
 
-        return {"results": await _for_each_group(request.body["groups_names"], delete)}
+        return {"results": await _for_each_group(request, request.body["groups_names"], delete)}
 
 
 def _not_coordinator_error() -> NotGroupCoordinator:
@@ -533,19 +553,27 @@ def _error(error: RayQueueError) -> Message:
     return {"error_code": error_code(error.code), "error_message": str(error)}
 
 
-async def _or_error(handler: Callable[[T], Awaitable[Message]], argument: T) -> Message:
+def _reject(request: KafkaRequest, error: RayQueueError) -> Message:
+    """Counts a rejection, and returns the fields that report it. Most responses of these APIs have no message."""
+    request.connection.count_rejection("", error)
+    return _error(error)
+
+
+async def _or_error(handler: Callable[[KafkaRequest], Awaitable[Message]], request: KafkaRequest) -> Message:
     """Returns the handler's message, or one that reports its error."""
     try:
-        return await handler(argument)
+        return await handler(request)
     except RayQueueError as error:
-        return _error(error)
+        return _reject(request, error)
 
 
-async def _for_each_group(group_ids: list[str], handler: Callable[[str], Awaitable[Message]]) -> list[Message]:
+async def _for_each_group(
+    request: KafkaRequest, group_ids: list[str], handler: Callable[[str], Awaitable[Message]]
+) -> list[Message]:
     """Returns the handler's message or error for each distinct group."""
 
     async def handle(group_id: str) -> Message:
-        return {"group_id": group_id, **await _or_error(handler, group_id)}
+        return {"group_id": group_id, **await _or_error(lambda _: handler(group_id), request)}
 
     return await map_in_steps(handle, dict.fromkeys(group_ids))
 

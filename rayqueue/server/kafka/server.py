@@ -12,6 +12,7 @@ Only produce requests overlap. A Kafka connection always has the client principa
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import struct
@@ -42,6 +43,8 @@ START_WAIT_S = 5.0
 ELEMENT_BYTES = 512
 # The limit for all requests except Produce. The assignments in a SyncGroup request are the largest legitimate ones.
 MAX_REQUEST_BYTES = 8 << 20
+# The number of responses that a process builds at the same time for each API with `large_response`.
+MAX_LARGE_RESPONSES = 8
 
 _RESPONSE_HEADER = struct.Struct(">ii")
 _FINISHED = object()
@@ -76,10 +79,16 @@ Handler = Callable[[KafkaRequest], Message | Awaitable[Message | None] | None]
 
 
 class _Route(NamedTuple):
-    """The handler of an API, and whether the connection's next request may start before it has finished."""
+    """The handler of an API.
+
+    Attributes:
+        pipelined: Whether the connection's next request may start before the handler has finished.
+        slots: Limits the number of responses that are being built, if they can be large.
+    """
 
     handler: Handler
     pipelined: bool = False
+    slots: asyncio.Semaphore | None = None
 
 
 class KafkaServer:
@@ -96,10 +105,22 @@ class KafkaServer:
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
         actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
 
-    def register(self, api: KafkaApi, handler: Handler, *, pipelined: bool = False) -> None:
-        """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines."""
+    def register(
+        self, api: KafkaApi, handler: Handler, *, pipelined: bool = False, large_response: bool = False
+    ) -> None:
+        """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines.
+
+        Args:
+            api: The API.
+            handler: Returns the response.
+            pipelined: Whether the connection's next request may start before the handler has finished.
+            large_response: Whether a small request can have a large response. A response is charged only once it has
+                been written, so such requests wait for memory and run a few at a time. The handler must be a
+                coroutine function.
+        """
+        slots = asyncio.Semaphore(MAX_LARGE_RESPONSES) if large_response else None
         assert api.key not in self.handlers, f"{api.name} is already registered."
-        self.handlers[api.key] = _Route(handler, pipelined)
+        self.handlers[api.key] = _Route(handler, pipelined, slots)
 
 
 @dataclass(slots=True)
@@ -197,7 +218,7 @@ class KafkaSession:
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
             raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
-        handler, pipelined = registered
+        handler, pipelined, slots = registered
         request_schema, response_schema = self._server.schemas[api.key, version]
         _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         body_at = REQUEST_HEADER_END + max(0, name_length)
@@ -213,22 +234,32 @@ class KafkaSession:
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
         if not inspect.isawaitable(response):
             yield from self._respond(pending, response)
-        elif pipelined:
+            return
+        if pipelined:
             connection.request_started()
-            connection.start_handler(
-                self._respond_later(pending, response, connection.request_finished), size, response
-            )
         else:
             connection.pause_reading()
-            connection.start_handler(self._respond_later(pending, response, connection.resume_reading), size, response)
+        on_done = connection.request_finished if pipelined else connection.resume_reading
+        connection.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
 
     # Responding
 
     async def _respond_later(
-        self, pending: _PendingResponse, response: Awaitable[Message | None], on_done: Callable[[], None]
+        self,
+        pending: _PendingResponse,
+        response: Awaitable[Message | None],
+        slots: asyncio.Semaphore | None,
+        on_done: Callable[[], None],
     ) -> None:
         try:
-            await _run_steps(self._respond(pending, await response))
+            if slots is None:
+                await _run_steps(self._respond(pending, await response))
+            else:
+                async with slots:
+                    await self._connection.charges.wait_to_respond()
+                    if self._connection.share.has_disconnected():
+                        raise BrokerNotAvailable("The client has disconnected.")
+                    await _run_steps(self._respond(pending, await response))
         except Exception as error:
             self._fail(pending.api, error)
         on_done()
