@@ -205,12 +205,11 @@ class InProcessCluster:
         The broker's files stay intact. It remains stopped until you call `start_broker`.
         """
         self._stopped |= self._slots(broker_id)
-        self._brokers.pop(broker_id).stop()
+        _stop_and_remove(self._brokers, broker_id)
         self._stop_console(broker_id)
-        if broker_id in self._groups:
-            self._groups.pop(broker_id).stop()
+        self.stop_group_coordinator(broker_id)
         for slot in range(self._pool_size):
-            self._replicas.pop((broker_id, slot)).stop()
+            _stop_and_remove(self._replicas, (broker_id, slot))
 
     def start_broker(self, broker_id: int) -> None:
         """Starts a stopped broker on its old directory and waits until it is ready."""
@@ -229,8 +228,7 @@ class InProcessCluster:
         """
         with self._starting:
             self._stopped.add((broker_id, slot))
-            replica = self._replicas.pop((broker_id, slot))
-        replica.stop()
+        _stop_and_remove(self._replicas, (broker_id, slot))
 
     def start_replica(self, broker_id: int, slot: int = 0) -> None:
         """Starts a stopped replica actor and waits until it is ready. It catches up in the background."""
@@ -257,9 +255,8 @@ class InProcessCluster:
         """Stops a broker's group coordinator, if it is running, until you call `start_group_coordinator`."""
         with self._starting:
             self._stopped.add((broker_id, GROUP_COORDINATOR_SLOT))
-            group_coordinator = self._groups.pop(broker_id, None)
-        if group_coordinator is not None:
-            group_coordinator.stop()
+        if broker_id in self._groups:
+            _stop_and_remove(self._groups, broker_id)
 
     def start_group_coordinator(self, broker_id: int) -> None:
         """Starts a broker's group coordinator and waits until it is ready."""
@@ -492,6 +489,14 @@ class InProcessCluster:
     def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
         name = re.compile(rf"{re.escape(topic[:MAX_TOPIC_NAME_IN_PATH])}-[0-9a-f]{{32}}-{partition}")
         return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
+
+
+def _stop_and_remove(actors: dict[Any, Any], key: object) -> None:
+    """Stops an actor. It stays listed until it has closed its port, because its cut links would otherwise heal."""
+    try:
+        actors[key].stop()
+    finally:
+        del actors[key]
 
 
 def _wait_until_ready(server: Actor[Any], timeout_s: float) -> None:
