@@ -104,7 +104,10 @@ class TopicConfig(Config, kind="topic"):
         "each key, and `compact,delete` does both. With an empty value, no record is removed.",
     )
     segment_bytes: int = setting(
-        1 << 30, byte_size(1024, INT32_MAX), "Size at which the log starts a new segment, in bytes."
+        1 << 30,
+        byte_size(1024, INT32_MAX),
+        "Size at which the log starts a new segment, in bytes. A segment also ends at half of the cluster's "
+        "log.disk.reserved.bytes, which is 128 MiB by default.",
     )
     segment_ms: int = setting(
         7 * 24 * 3600 * 1000, milliseconds(1), "Age at which the log starts a new segment, in milliseconds."

@@ -105,6 +105,14 @@ def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(star
         assert env.read_numbers(topic) == list(range(15, 20))
 
 
+def test_segments_have_at_most_half_of_the_current_reserve(start_cluster):
+    env = start_cluster()
+    topic = env.topic()
+    env.admin.alter_cluster_config({"log.disk.reserved.bytes": "2MiB"})
+    env.fill_batches(topic, 10, size=300_000)
+    assert [int(path.stem) for path in env.cluster.segment_files(0, topic)] == [0, 3, 6, 9]
+
+
 def test_groups_and_metadata_work_on_a_full_disk(single: Env):
     topic = single.topic()
     single.fill(topic, 3)

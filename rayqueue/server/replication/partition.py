@@ -79,7 +79,7 @@ from rayqueue.server.replication.log_validator import LogValidator, ValidatedBat
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.storage.cleaner import KeyColumns
 from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
-from rayqueue.server.storage.retention import find_expired
+from rayqueue.server.storage.retention import Expiry, find_expired
 
 logger = logging.getLogger(__name__)
 
@@ -1113,26 +1113,34 @@ class Partition:
             if log is None or not self._is_usable(log) or self._busy:
                 return
             try:
-                by_batch = self._context.disk_space.is_low()
-                expiry = await self._on_disk(find_expired, log, self._wall_ms(), self.high_watermark, by_batch)
+                expiry, is_low = await self._on_disk(self._find_expired, log, self._wall_ms(), self.high_watermark)
                 leader_start = min(self._leader_log_start, self.high_watermark)
                 if leader_start > expiry.offset:
                     await self._delete_before(log, leader_start, "the leader has deleted them")
                 else:
                     await self._delete_before(log, expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
-                await self._trim_if_disk_is_low(log)
+                if is_low and log.starts_within_segment and not self.suspect:
+                    await self._trim_first_segment(log)
             except (CorruptRecord, CorruptLog) as error:
                 self._become_suspect(str(error), getattr(error, "offset", None) or log.start_offset)
             except StorageError as error:
                 self.handle_disk_error(log, "delete old records", error)
 
-    async def _trim_if_disk_is_low(self, log: Log) -> None:
+    def _find_expired(self, log: Log, wall_ms: int, high_watermark: int) -> tuple[Expiry, bool]:
+        """Returns what retention deletes, and whether the disk is low on space. This runs on the write pool."""
+        is_low = self._context.disk_space.is_low()
+        return find_expired(log, wall_ms, high_watermark, by_batch=is_low), is_low
+
+    async def _trim_first_segment(self, log: Log) -> None:
         """Frees the space of deleted records whose segment also has later ones."""
         disk_space = self._context.disk_space
-        if self.suspect or not log.starts_within_segment or not disk_space.is_low():
-            return
+
+        def trim() -> int:
+            # The deletion of whole segments may have freed enough.
+            return log.trim_first_segment(disk_space.room_for_copy()) if disk_space.is_low() else 0
+
         async with self._context.copy_slot:
-            freed = await self._on_disk(log.trim_first_segment, disk_space.room_for_copy())
+            freed = await self._on_disk(trim)
         if freed:
             logger.info("Freed %d bytes of deleted records in the first segment of partition %s", freed, self)
             self._context.defer(self._context.cleanups, self._after_sends)
@@ -1295,6 +1303,8 @@ class Partition:
         """Applies a change of the partition's metadata or of its topic's settings."""
         self._count_changes(self.record, assignment.record)
         self.record, self._endpoints = assignment.record, assignment.endpoints
+        if self.log is not None:
+            self.log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
         if assignment.config != self.config:
             self.config = assignment.config
             if self.log is not None:

@@ -437,9 +437,8 @@ class _Cleaning:
             segments = [segment for segment in log.segments if segment.base_offset < end]
             self._last_batches = self._find_last_batches(end)
             self._end = dirty = self._build_offset_map(segments, dirty, end)
-            for group in _group_segments(
-                [one for one in segments if one.base_offset < dirty], log.config.segment_bytes
-            ):
+            segment_bytes = min(log.config.segment_bytes, log.max_segment_bytes)
+            for group in _group_segments([one for one in segments if one.base_offset < dirty], segment_bytes):
                 self._clean_group(group)
             with self._locked():
                 log.mark_compacted(max(dirty, log.compacted_offset))

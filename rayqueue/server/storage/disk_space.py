@@ -21,12 +21,15 @@ FULL_DISK_ADVICE = (
 _MEASUREMENTS_PER_RESERVE = 256
 # A small append can still allocate a new block for the segment and one for its index.
 _MIN_APPEND_BYTES = 8192
-# On a small disk, segments are smaller than `segment.bytes`, so that the copy of one fits into half of the reserve.
-_MIN_SEGMENTS_PER_DISK = 32
+# The copy of any segment must fit into the reserve, even after the metadata and the internal topics have taken a part.
+_SEGMENT_SHARE_OF_RESERVE = 0.5
+_COPY_SHARE_OF_FREE_SPACE = 0.75
 
 
 class DiskSpace:
     """The free space of the disk that has a broker's directory. Only the event loop may call `claim`.
+
+    A measurement can block, so the event loop leaves `is_low` and `room_for_copy` to a thread.
 
     All methods raise `StorageError` if the space cannot be measured.
 
@@ -42,13 +45,17 @@ class DiskSpace:
         self._reserved_bytes = reserved_bytes
         self._allowance = 0  # The bytes that may be appended before the next measurement.
         self._rejected_bytes = 0  # The size of the last claim, if it was rejected.
+        self._total_bytes = 0  # The size of the disk at the last measurement.
 
     def _measure(self) -> Space:
         with storage_errors(f"Failed to measure the free space in {self._directory}"):
-            return self._files.space(self._directory)
+            space = self._files.space(self._directory)
+        self._total_bytes = space.total
+        return space
 
-    def _reserve(self, space: Space) -> int:
-        return min(self._reserved_bytes(), int(space.total * MAX_RESERVE_SHARE))
+    def _reserve(self) -> int:
+        total_bytes = self._total_bytes or self._measure().total
+        return min(self._reserved_bytes(), int(total_bytes * MAX_RESERVE_SHARE))
 
     def claim(self, size: int) -> None:
         """Accounts for an append of `size` bytes to a user topic. Raises `StorageError` if it needs the reserve."""
@@ -60,7 +67,7 @@ class DiskSpace:
     def check_room(self, size: int) -> int:
         """Raises `StorageError` unless `size` bytes fit. Returns how many more may follow without another check."""
         space = self._measure()
-        reserve = self._reserve(space)
+        reserve = self._reserve()
         if space.free - size < reserve:
             raise StorageError(
                 f"No space left on the disk of {self._directory}, except for up to {reserve} bytes reserved for "
@@ -70,19 +77,20 @@ class DiskSpace:
 
     def is_low(self) -> bool:
         """Returns whether appends fail or are about to, so that freeing a part of a segment is worth a copy."""
-        space = self._measure()
-        return space.free - self._rejected_bytes < 2 * self._reserve(space)
+        return self._measure().free - self._rejected_bytes < 2 * self._reserve()
 
     def room_for_copy(self) -> int:
         """Returns the number of bytes that the temporary copy of a segment may take."""
-        return self._measure().free // 2
+        return int(self._measure().free * _COPY_SHARE_OF_FREE_SPACE)
 
     def check_room_for_compaction(self) -> None:
         """Raises `StorageError` if the compaction of a user topic must stop, because half of the reserve is in use."""
-        space = self._measure()
-        if space.free < self._reserve(space) // 2:
+        if self._measure().free < self._reserve() // 2:
             raise StorageError(f"The disk of {self._directory} has no room for a compacted copy. {FULL_DISK_ADVICE}.")
 
     def max_segment_bytes(self) -> int:
-        """Returns the size at which a segment is closed, even if `segment.bytes` is larger."""
-        return self._measure().total // _MIN_SEGMENTS_PER_DISK
+        """Returns the size at which a segment is closed, even if `segment.bytes` is larger.
+
+        It measures the disk only if no method has done so before.
+        """
+        return int(self._reserve() * _SEGMENT_SHARE_OF_RESERVE)

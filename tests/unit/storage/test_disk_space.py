@@ -62,3 +62,12 @@ def test_compaction_stops_before_it_uses_half_of_the_reserve() -> None:
     disk.free = 4 * MIB
     with pytest.raises(StorageError):
         space.check_room_for_compaction()
+
+
+@pytest.mark.parametrize("total", [100 * MIB, 4000 * MIB, 16_000_000 * MIB])
+@pytest.mark.parametrize("reserved", [MIB, 256 * MIB, 4000 * MIB])
+def test_copy_of_the_largest_segment_fits_on_a_full_disk(total: int, reserved: int) -> None:
+    disk = SizedDisk(total)
+    space = DiskSpace(disk, "/", lambda: reserved)
+    disk.free = min(reserved, total // 10) * 3 // 4  # The internal topics have taken a quarter of the reserve.
+    assert 0 < space.max_segment_bytes() <= space.room_for_copy()
