@@ -187,6 +187,18 @@ def test_higher_request_limit_applies_to_running_processes(start_cluster):
     assert env.partition(topic).records == 1
 
 
+def test_groups_work_after_the_request_limit_is_lowered(start_cluster):
+    env = start_cluster()
+    topic = env.topic(partitions=100)
+    partitions = [TopicPartition(topic, number, 5) for number in range(100)]
+    env.consumer(group_id="first").committed(partitions[:1])  # This creates the offsets topic.
+    env.admin.alter_cluster_config({"socket.request.max.bytes": "8KiB"})
+    env.admin.alter_topic_config("__consumer_offsets", {"flush.ms": "1s"})
+    consumer = env.consumer(group_id="g" * 200)  # The name is a part of each of the records of the commit.
+    consumer.commit(offsets=partitions, asynchronous=False)
+    assert [one.offset for one in consumer.committed(partitions)] == [5] * 100
+
+
 @pytest.mark.slow
 def test_changing_the_session_timeout_causes_no_failover(replicated):
     topic = replicated.topic()

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.protections import weakening_changes
 from rayqueue.errors import ConfigError
 from rayqueue.protocol.controller import (
@@ -32,7 +33,7 @@ from rayqueue.server.coordination.metadata import (
 )
 from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
 from rayqueue.server.coordination.placement import PORT_MAX
-from rayqueue.server.coordination.topics import check_effective_settings, normalize_overrides
+from rayqueue.server.coordination.topics import check_effective_settings, normalize_overrides, request_limit
 
 TOKEN = "token"
 LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
@@ -220,12 +221,12 @@ def _check_topics(state: ClusterState, config: BrokerConfig) -> None:
     minimum = config.topic_defaults.get(MIN_INSYNC_REPLICAS)
     has_new_minimum = minimum != state.topic_defaults.get(MIN_INSYNC_REPLICAS)
     kinds = {
-        (frozenset(topic.overrides.items()), topic.smallest_factor, topic.has_keys): topic
+        (frozenset(topic.overrides.items()), topic.smallest_factor, topic.has_keys, topic.name in INTERNAL_TOPICS): topic
         for topic in state.topics.values()
     }
     for topic in kinds.values():
         try:
-            overrides = normalize_overrides(topic.overrides, config.socket_request_max_bytes)
+            overrides = normalize_overrides(topic.overrides, request_limit(topic.name, config))
             check_effective_settings(overrides, config.topic_defaults, topic.has_keys)
             if has_new_minimum and MIN_INSYNC_REPLICAS not in overrides:
                 check_min_insync(minimum, topic.smallest_factor, "the topic")

@@ -149,8 +149,7 @@ def create_groups_topic(
         return _unchanged(state, topic, request.timeout_ms)
     config = state.config
     factor = config.offsets_topic_replication_factor or -1
-    max_message_bytes = min(GROUPS_RECORD_BYTES_MAX, config.socket_request_max_bytes)
-    settings = {**GROUPS_TOPIC_SETTINGS, "max.message.bytes": str(max_message_bytes)}
+    settings = {**GROUPS_TOPIC_SETTINGS, "max.message.bytes": str(GROUPS_RECORD_BYTES_MAX)}
     creator = TopicCreator(state, context)
     try:
         creator.create(TopicSpec(GROUPS_TOPIC, config.offsets_topic_num_partitions, factor, settings, b"", ""))
@@ -203,7 +202,7 @@ class TopicCreator:
         _check_request_size(self._partition_count - self._state.partition_count + count)
         if not spec.assignments:
             self._placer.check(factor)
-        overrides = normalize_overrides(spec.configs, config.socket_request_max_bytes)
+        overrides = normalize_overrides(spec.configs, request_limit(spec.name, config))
         configs = {**config.topic_defaults, **overrides}
         check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
         if self._schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
@@ -324,7 +323,7 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
                 f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
             )
         merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
-        overrides = normalize_overrides(merged, state.config.socket_request_max_bytes)
+        overrides = normalize_overrides(merged, request_limit(topic.name, state.config))
         configs = {**state.topic_defaults, **overrides}
         if MIN_INSYNC_REPLICAS in changes:
             check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
@@ -428,6 +427,11 @@ def _leader_actors(
 # --- Validation ---
 
 
+def request_limit(topic: str, config: BrokerConfig) -> int:
+    """Returns the size limit of a write to a topic, in bytes. The limit for clients does not bind internal topics."""
+    return GROUPS_RECORD_BYTES_MAX if topic in INTERNAL_TOPICS else config.socket_request_max_bytes
+
+
 def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dict[str, str]:
     """Validates topic settings, and returns them with dotted names and canonical values.
 
@@ -439,7 +443,8 @@ def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dic
     if int(overrides.get("max.message.bytes", 0)) > max_request_bytes:
         raise ConfigError(
             f"max.message.bytes={overrides['max.message.bytes']} exceeds the brokers' "
-            f"socket.request.max.bytes={max_request_bytes}. The limit of the topic must not be the higher one."
+            f"socket.request.max.bytes={max_request_bytes}. Lower max.message.bytes, or raise "
+            "socket.request.max.bytes."
         )
     return overrides
 

@@ -17,6 +17,7 @@ from functools import cache, partial
 from itertools import islice
 
 from rayqueue._internal.files import FileSystem, storage_errors
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -427,7 +428,9 @@ class ReplicaManager:
         if topic.topic_id not in self._topics:
             schema = deserialize_schema(topic.schema)
             columns = key_columns(schema, topic.typed, topic.key_column)
-            validator = LogValidator(schema, columns.key if columns else "", self.context.config)
+            # The operator's limits apply to clients, which cannot write to internal topics.
+            limits = BrokerConfig.parse({}) if topic.name in INTERNAL_TOPICS else self.context.config
+            validator = LogValidator(schema, columns.key if columns else "", limits)
             self._topics[topic.topic_id] = TopicMetadata(topic.name, topic.topic_id, schema, columns, validator)
         return self._topics[topic.topic_id]
 
