@@ -9,7 +9,6 @@ import asyncio
 import inspect
 import logging
 import math
-import sys
 import threading
 import time
 import weakref
@@ -615,8 +614,8 @@ class Consumer:
             return
         closed = self._closed = driver.bind().create_future()
         core.begin_close()
-        # A read may be converting a result that is not processed yet. An exception means a close in a `finally` block.
-        if self._reading_task is not None or sys.exception() is not None:
+        # A read may be converting a result that is not processed yet.
+        if self._reading_task is not None or core.is_closed_by_exception():
             with driver.lock:
                 core.rewind_unprocessed()
         self._rewind_after_failure()
@@ -642,9 +641,7 @@ class Consumer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None and not (self._driver.forked or self._core.closing):
-            with self._driver.lock:
-                self._core.rewind_unprocessed()
+        self._core.block_has_failed = kind is not None
         await self.close()
 
     def __repr__(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -711,16 +710,20 @@ class Consumer:
         elif thread == self._reading_thread:
             self._deferred_close = partial(self._close, seconds, commit)
         else:  # The I/O thread closes the consumer when the interrupted call has ended. It cannot run the callbacks.
+            self._discard_unprocessed()
             driver.submit(core.close(seconds, commit))
+
+    def _discard_unprocessed(self) -> None:
+        """Leaves the latest result out of the final commit if it has failed, or if a read will never return it."""
+        if self._reading_thread is not None or self._core.is_closed_by_exception():
+            self._driver.submit(self._core.discard_latest_result())
 
     def _close(self, seconds: float | None, commit: bool) -> None:
         core, driver = self._core, self._driver
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             self._closing_thread = threading.get_ident()
-            # A read may have taken records that it will never return. An exception means a close in a `finally` block.
-            if self._reading_thread is not None or sys.exception() is not None:
-                driver.submit(core.discard_latest_result())
+            self._discard_unprocessed()
             while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)
             driver.run(core.revoke_all())
@@ -737,8 +740,7 @@ class Consumer:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None:
-            self._driver.submit(self._core.discard_latest_result())
+        self._core.block_has_failed = kind is not None
         self.close()
 
     def __repr__(self) -> str:

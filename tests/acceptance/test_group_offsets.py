@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from random import Random
 
 import pytest
@@ -143,6 +143,17 @@ def test_record_whose_processing_failed_is_not_committed(env: Env, topic, group,
             if message.offset == failing_offset:
                 raise ProcessingFailed
     assert committed(env, group, topic) == failing_offset
+
+
+def test_failure_in_the_cleanup_of_an_exit_stack_does_not_commit_the_last_record(env: Env, topic, group):
+    def fail_to_flush() -> None:
+        raise ProcessingFailed
+
+    with pytest.raises(ProcessingFailed), ExitStack() as stack:
+        consumer = stack.enter_context(env.consumer(topic, group_id=group))
+        stack.callback(fail_to_flush)
+        assert [consumer.poll(TIMEOUT).offset for _ in range(2)] == [0, 1]
+    assert committed(env, group, topic) == 1
 
 
 def test_failure_after_a_finished_loop_commits_all_records(env: Env, topic, group):

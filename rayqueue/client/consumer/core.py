@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -157,6 +158,7 @@ class ConsumerCore:
         self.closing = False
         self.undelivered: dict[TopicPartitionState, int] = {}
         self.deferred_subscription: Subscription | None = None
+        self.block_has_failed = False  # Whether the consumer's `with` block has ended with an exception.
         self._subscribing: Future[None] | None = None
         self._notify = notify
         self._has_started = False
@@ -566,6 +568,13 @@ class ConsumerCore:
     async def discard_latest_result(self) -> None:
         """Runs `rewind_unprocessed` as an operation."""
         self.rewind_unprocessed()
+
+    def is_closed_by_exception(self) -> bool:
+        """Returns whether an exception has caused the calling thread's `close`, so that the latest result has failed.
+
+        An exception is active in a `finally` or `except` block. An `ExitStack` can pass one that is not active.
+        """
+        return self.block_has_failed or sys.exception() is not None
 
     def rewind_unprocessed(self) -> None:
         """Moves the positions back to the records of the latest result that the application has not committed.
