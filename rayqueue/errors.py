@@ -300,6 +300,13 @@ class ProducerFenced(RayQueueError):
     code = 47
 
 
+class TooManyProducers(RayQueueError):
+    """A connection or a host has used its share of `max.producers.per.partition`. Retriable."""
+
+    code = 1030
+    retriable = True
+
+
 class DeliveryTimeout(RayQueueError, TimeoutError):
     """The records may or may not have been written. Any other delivery error means that they were not.
 

@@ -218,8 +218,8 @@ class BrokerConfig(Config, kind="broker"):
     max_producers_per_partition: int = setting(
         20_000,
         integer(100, 1_000_000),
-        "Number of idempotent producers whose duplicates a partition detects. At this number, a new producer replaces "
-        "one that has been idle for five minutes. If there is none, the new producer retries until there is.",
+        "Number of idempotent producers whose duplicates a partition detects. One connection can take half of the free "
+        "places, and one host nine tenths. Its further producers wait until others have been idle for five minutes.",
     )
     replica_lag_time_max_ms: int = setting(
         10_000,

@@ -29,11 +29,13 @@ _ROUTINE = (
     errors.TopicAlreadyExists,
     errors.UnknownMember,
 )
+# These errors need the operator's attention, although a retry may work.
+_NOT_ROUTINE = (errors.NotEnoughReplicas, errors.TooManyProducers)
 
 
 def is_routine(error: errors.RayQueueError) -> bool:
-    """Returns whether an error is a part of normal operation. Too few replicas are not, although a retry may work."""
-    return isinstance(error, _ROUTINE) or (error.retriable and not isinstance(error, errors.NotEnoughReplicas))
+    """Returns whether an error is a part of normal operation."""
+    return isinstance(error, _ROUTINE) or (error.retriable and not isinstance(error, _NOT_ROUTINE))
 
 
 class RejectionCounter:

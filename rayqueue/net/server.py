@@ -365,6 +365,7 @@ class ServerConnection(FramedConnection):
 
     Attributes:
         number: The position of this connection among those that the server has accepted.
+        host: The peer's IP address.
         principal: What the peer has authenticated as.
         client_id: The name that the peer gave, for logs.
         callbacks: Callbacks that replace those of the server for this connection, by API key. The first request of a
@@ -380,6 +381,7 @@ class ServerConnection(FramedConnection):
             MAX_HANDSHAKE_BYTES if server.requires_token else server.max_client_frame_bytes, server.allocate
         )
         self.number = number
+        self.host = ""
         self.principal = Principal.NONE
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
@@ -692,6 +694,7 @@ class ServerConnection(FramedConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self.host, *_ = self.transport.get_extra_info("peername") or ("",)
         self.transport.set_write_buffer_limits(SMALL_FRAME_BYTES, 0)
         self._server.connection_opened(self)
 

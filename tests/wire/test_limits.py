@@ -117,17 +117,20 @@ def test_request_with_many_batches_takes_turns_and_is_not_overtaken(wire: WireCl
     assert max(map(len, "".join(events).split("w"))) <= 2 * BATCHES_PER_STEP
 
 
-def test_partition_rejects_a_new_producer_while_too_many_are_active(tmp_path):
+def test_client_with_too_many_producers_does_not_lock_out_other_clients(tmp_path):
     with (
         InProcessCluster(tmp_path, config={"max.producers.per.partition": 100}) as cluster,
         closing(WireClient(cluster)) as wire,
     ):
         topic = wire.create("t")
         connection = wire.connect(topic)
-        send(connection, [batch_of(topic, [b"a"], producer=(number, 0, 0)) for number in range(101)])
-        assert [error_of(one) for one in receive_results(connection)] == [None] * 100 + [errors.NotEnoughReplicas]
+        send(connection, [batch_of(topic, [b"a"], producer=(number, 0, 0)) for number in range(100)])
+        assert [error_of(one) for one in receive_results(connection)] == [None] * 50 + [errors.TooManyProducers] * 50
         assert produce(connection, batch_of(topic, [b"a"], producer=(0, 0, 0))).base_offset == 0
-        assert produce(connection, batch_of(topic, [b"a"])).base_offset == 100
+        assert produce(connection, batch_of(topic, [b"a"])).base_offset == 50
+        assert produce(wire.connect(topic), batch_of(topic, [b"a"], producer=(100, 0, 0))).base_offset == 51
+        with AdminClient(cluster.bootstrap_servers) as admin:
+            assert [(one.error, one.count) for one in admin.describe_health().rejections] == [("TooManyProducers", 50)]
 
 
 def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):

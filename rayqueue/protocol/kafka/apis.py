@@ -9,7 +9,15 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
-from rayqueue.errors import CorruptLog, InvalidRecord, RayQueueError, SchemaMismatch, StorageError
+from rayqueue.errors import (
+    CorruptLog,
+    InvalidRecord,
+    NotEnoughReplicas,
+    RayQueueError,
+    SchemaMismatch,
+    StorageError,
+    TooManyProducers,
+)
 
 NODE_IDS_PER_SLOT = 10_000
 NO_NODE = -1
@@ -164,7 +172,12 @@ class InvalidRegularExpression(RayQueueError):
 
 
 _FIRST_NATIVE_CODE = 1000
-_EQUIVALENT_CODES = {SchemaMismatch.code: InvalidRecord.code, CorruptLog.code: StorageError.code}
+_EQUIVALENT_CODES = {
+    SchemaMismatch.code: InvalidRecord.code,
+    CorruptLog.code: StorageError.code,
+    # Every Kafka producer retries after this error, and knows that its batch was not written.
+    TooManyProducers.code: NotEnoughReplicas.code,
+}
 
 
 def error_code(code: int) -> int:

@@ -76,6 +76,7 @@ from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.isr import UNKNOWN_OFFSET, FollowerState, FollowerSubscription, IsrTracker
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
+from rayqueue.server.replication.producer_quota import Origin
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.storage.cleaner import KeyColumns
 from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
@@ -135,17 +136,21 @@ class DelayedProduce:
         results: One result for each batch. A result is final only when `remaining` is 0.
         remaining: The number of batches without an outcome.
         has_errors: Whether a batch has failed.
+        origin: The client that sent the request.
     """
 
-    __slots__ = ("acks", "deadline_s", "has_errors", "on_complete", "remaining", "results")
+    __slots__ = ("acks", "deadline_s", "has_errors", "on_complete", "origin", "remaining", "results")
 
-    def __init__(self, count: int, acks: int, deadline_s: float, on_complete: Callable[[], None]) -> None:
+    def __init__(
+        self, count: int, acks: int, deadline_s: float, on_complete: Callable[[], None], origin: Origin
+    ) -> None:
         self.results: list[Any] = [None] * count
         self.remaining = count
         self.has_errors = False
         self.acks = acks
         self.deadline_s = deadline_s
         self.on_complete = on_complete
+        self.origin = origin
 
     def complete(self) -> None:
         """Records that one batch has succeeded."""
@@ -378,7 +383,7 @@ class Partition:
                     raise validated
                 if leader is None:
                     raise self.not_leader_error()
-                self._check_append(batch, request.acks, leader)
+                self._check_append(batch, request, leader)
                 duplicate = None
                 if batch.producer_id != NO_PRODUCER:
                     duplicate = self.producers.check(
@@ -424,18 +429,20 @@ class Partition:
         if self.high_watermark < next_offset:
             self._context.tick(self._tick)
 
-    def _check_append(self, batch: ProduceBatch, acks: int, leader: IsrTracker) -> None:
+    def _check_append(self, batch: ProduceBatch, request: DelayedProduce, leader: IsrTracker) -> None:
         if batch.leader_epoch > self.leader_epoch:
             raise NotLeaderOrFollower(f"Partition {self} has a newer leader than broker {self._context.broker_id}.")
         if batch.leader_epoch < self.leader_epoch and batch.producer_id >= GROUP_PRODUCER_BASE:
             # A group coordinator owns its groups for one leader epoch. Another process may own them in this one.
             raise FencedLeaderEpoch(f"Partition {self} has leader epoch {self.leader_epoch}, not {batch.leader_epoch}.")
-        if batch.producer_id != NO_PRODUCER and batch.producer_id not in self.producers.entries:
-            if batch.is_pipelined:
-                self.producers.check_first(batch.producer_id, batch.base_sequence)
-            self.producers.make_room(self._context.config.max_producers_per_partition, self._wall_ms())
-        if acks == ACKS_ALL and len(leader.isr) < self.config.min_insync_replicas:
+        is_new_producer = batch.producer_id != NO_PRODUCER and batch.producer_id not in self.producers.entries
+        if is_new_producer and batch.is_pipelined:
+            self.producers.check_first(batch.producer_id, batch.base_sequence)
+        if request.acks == ACKS_ALL and len(leader.isr) < self.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr(leader))
+        if is_new_producer:
+            limit = self._context.config.max_producers_per_partition
+            self.producers.admit(batch.producer_id, request.origin, limit, self._wall_ms())
 
     def _describe_small_isr(self, leader: IsrTracker) -> str:
         required = self.config.min_insync_replicas

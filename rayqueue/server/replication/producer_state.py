@@ -9,8 +9,9 @@ from itertools import islice, takewhile
 
 import msgspec
 
-from rayqueue.errors import CorruptRecord, NotEnoughReplicas, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced, TooManyProducers
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
+from rayqueue.server.replication.producer_quota import Origin, ProducerQuota
 
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
 MAX_DEFERRED_BATCHES = 1_000
@@ -69,6 +70,7 @@ class ProducerStateManager:
         except msgspec.DecodeError as error:
             raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
         self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
+        self._quota = ProducerQuota()
 
     def check_first(self, producer_id: int, base_sequence: int) -> None:
         """Keeps a batch of an unknown producer from overtaking one that has failed or has gone to another leader.
@@ -86,22 +88,28 @@ class ProducerStateManager:
         self._deferred = [*self._deferred[-MAX_DEFERRED_BATCHES:], (producer_id, base_sequence)]
         raise NotLeaderOrFollower(f"The leader has no earlier batch of producer {producer_id}. Send the batch again.")
 
-    def make_room(self, limit: int, wall_ms: int) -> None:
-        """Prepares for the first batch of an unknown producer. At the limit, it forgets the longest idle producer.
+    def admit(self, producer_id: int, origin: Origin, limit: int, wall_ms: int) -> None:
+        """Gives a place to an unknown producer, whose first batch must be appended next.
+
+        If the client has used its share of the `limit` places, the longest idle producers are forgotten to make room.
 
         Raises:
-            NotEnoughReplicas: All producers may still retry a batch. Every client retries after this error, and knows
-                that its batch was not written.
+            TooManyProducers: The client has used its share, and all producers may still retry a batch.
         """
-        if len(self.entries) < limit:
-            return
-        producer_id, entry = next(iter(self.entries.items()))
-        if wall_ms - entry.last_append_ms < MIN_IDLE_MS:
-            raise NotEnoughReplicas(
-                f"The partition has had {len(self.entries)} producers in the last {MIN_IDLE_MS // 1000} s. Reuse your "
-                f"producers, or raise max.producers.per.partition ({limit})."
-            )
+        while not self._quota.allows(origin, limit - len(self.entries)):
+            oldest_id, oldest = next(iter(self.entries.items()))
+            if wall_ms - oldest.last_append_ms < MIN_IDLE_MS:
+                raise TooManyProducers(
+                    f"The partition has had {len(self.entries)} producers in the last {MIN_IDLE_MS // 1000} s, and "
+                    f"this connection or its host has used its share of max.producers.per.partition ({limit}). "
+                    "Reuse your producers, or raise the setting."
+                )
+            self._forget(oldest_id)
+        self._quota.add(producer_id, origin)
+
+    def _forget(self, producer_id: int) -> None:
         del self.entries[producer_id]
+        self._quota.remove(producer_id)
 
     def check(self, producer_id: int, producer_epoch: int, base_sequence: int, count: int) -> BatchMetadata | None:
         """Returns the original if a batch is a duplicate, or None if the batch may be appended.
@@ -166,6 +174,8 @@ class ProducerStateManager:
     def truncate(self, end_offset: int) -> None:
         """Forgets the batches from `end_offset` on, and restores each producer from its remaining batches."""
         self.entries = self._entries_below(end_offset)
+        for producer_id in self._quota.origins.keys() - self.entries.keys():
+            self._quota.remove(producer_id)
 
     def _entries_below(self, end_offset: int) -> dict[int, ProducerStateEntry]:
         """Returns the states without the batches from `end_offset` on. It shares the entries that do not change."""
@@ -194,9 +204,9 @@ class ProducerStateManager:
         """
         entries = self.entries
         for producer_id in list(islice(entries, max(0, len(entries) - limit))):
-            del entries[producer_id]
+            self._forget(producer_id)
         for producer_id in list(takewhile(lambda key: entries[key].last_append_ms < before_ms, entries)):
-            del entries[producer_id]
+            self._forget(producer_id)
 
     def snapshot(self, end_offset: int | None = None) -> bytes:
         """Serializes the states. With `end_offset`, only the batches below that offset are included."""

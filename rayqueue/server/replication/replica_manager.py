@@ -205,7 +205,8 @@ class ReplicaManager:
             The request, which holds the results.
         """
         context = self.context
-        request = DelayedProduce(len(batches), acks, context.loop.time() + timeout_ms / 1000, on_complete)
+        deadline_s = context.loop.time() + timeout_ms / 1000
+        request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
         steps = self._queue_batches(request, batches, data, internal_topics_allowed, on_written)
         if len(batches) <= BATCHES_PER_STEP:
             next(steps, None)

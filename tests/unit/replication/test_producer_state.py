@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import count, islice, repeat
+
 import pytest
 
-from rayqueue.errors import CorruptRecord, NotEnoughReplicas, OutOfOrderSequence, ProducerFenced
+from rayqueue.errors import CorruptRecord, OutOfOrderSequence, ProducerFenced, TooManyProducers
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
+from rayqueue.server.replication.producer_quota import Origin
 from rayqueue.server.replication.producer_state import MIN_IDLE_MS, RETAINED_BATCHES, ProducerStateManager
 
 PRODUCER = 7
@@ -93,10 +98,43 @@ def with_producers(*producers: int) -> ProducerStateManager:
 
 def test_new_producer_replaces_only_the_longest_idle_one_that_has_stopped_retrying() -> None:
     states = with_producers(1, 2, 3, 1)
-    with pytest.raises(NotEnoughReplicas):
-        states.make_room(3, MIN_IDLE_MS)
-    states.make_room(3, MIN_IDLE_MS + 1)
+    with pytest.raises(TooManyProducers):
+        states.admit(4, ("host", 0), 3, MIN_IDLE_MS)
+    states.admit(4, ("host", 0), 3, MIN_IDLE_MS + 1)
     assert list(states.entries) == [3, 1]
+
+
+def add_producers(states: ProducerStateManager, origins: Iterable[Origin], wall_ms: int = 0) -> int:
+    """Adds a producer for each origin until one is rejected, and returns their number. The limit is 1,000."""
+    added = 0
+    with suppress(TooManyProducers):
+        for origin in islice(origins, 1000):
+            producer = max(states.entries, default=0) + 1
+            states.admit(producer, origin, 1000, wall_ms)
+            states.append(header(2 * producer, 0, producer=producer), wall_ms, 2 * producer + 2)
+            added += 1
+    return added
+
+
+def test_connection_and_host_leave_places_for_other_clients() -> None:
+    states = ProducerStateManager()
+    assert add_producers(states, repeat(("a", 0))) == 500
+    assert add_producers(states, zip(repeat("a"), count(1))) == 400
+    assert add_producers(states, zip(repeat("b"), count(1000))) == 90
+
+
+@pytest.mark.parametrize("forget", [lambda states: states.expire(1, 1000), lambda states: states.truncate(0)])
+def test_client_regains_the_places_of_forgotten_producers(forget: Callable[[ProducerStateManager], None]) -> None:
+    states = ProducerStateManager()
+    add_producers(states, repeat(("a", 0)))
+    forget(states)
+    assert add_producers(states, repeat(("a", 0))) == 500
+
+
+def test_client_replaces_its_idle_producers() -> None:
+    states = ProducerStateManager()
+    add_producers(states, repeat(("a", 0)))
+    assert add_producers(states, repeat(("a", 0)), MIN_IDLE_MS) == len(states.entries) == 500
 
 
 def test_expiration_limits_the_number_of_producers() -> None:
