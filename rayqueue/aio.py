@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import logging
 import math
+import sys
 import threading
 import time
 import weakref
