@@ -96,14 +96,15 @@ test: $(DEV)
 	$(PYTEST) -n $(JOBS) $(ARGS)
 
 # One process runs the tests that need Ray, and the other one runs the rest.
-test-slow: $(TUTORIAL)
+test-slow: $(DEV)
 	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
 
-# The other acceptance files test the command line, Ray, or the asyncio clients directly.
-ASYNCIO_TESTS := admin compaction connections consumer consumer_concurrency consumer_faults coordinators corruption \
-  disk_faults group_admin group_faults group_offsets groups network_faults pandas producer quarantine reassignment \
-  replication retention topic_changes
+# The first list tests the clients. The second one tests the servers, so only `make soak` repeats it with the asyncio
+# clients. The other acceptance files test the command line, Ray, or the asyncio clients directly.
+ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults group_admin group_faults group_offsets \
+  groups network_faults pandas producer topic_changes
+ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 test-asyncio: $(DEV)
 	$(PYTEST) -n $(JOBS) --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
 
@@ -127,6 +128,7 @@ SEED ?= 1
 SEEDS ?= 5000
 soak: $(TUTORIAL)
 	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "not compat" --ignore tests/chaos $(ARGS)
+	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
 
 # RAYQUEUE_SOAK multiplies the number of connections, up to 300. ARGS="-k Metadata" selects APIs.

@@ -128,7 +128,7 @@ def test_example_succeeds(command: str, ray_address: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="The tokenizers package needs Python 3.11.")
 def test_semantic_search_finds_functions_by_meaning(ray_address: str) -> None:

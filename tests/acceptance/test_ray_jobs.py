@@ -52,6 +52,7 @@ def test_actors_keep_nothing_of_the_job_that_started_them(ray_address, tmp_path)
         rayqueue.shutdown("job")
 
 
+@pytest.mark.soak
 def test_actor_logs_are_in_the_files_of_rays_dashboard():
     with rayqueue.testing.cluster(
         config={"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}

@@ -70,6 +70,7 @@ def test_broker_that_fails_to_start_can_be_given_up(tmp_path):
         assert not (tmp_path / "1" / "identity.json").exists()
 
 
+@pytest.mark.soak
 def test_quorum_is_recovered_from_the_surviving_coordinator(tmp_path):
     recover = ("quorum", "recover", "--data-dir", tmp_path)
     with rayqueue.start(brokers=3, data_dir=tmp_path, config=SMALL) as cluster, closing(Env(cluster)) as env:

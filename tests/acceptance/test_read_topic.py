@@ -140,7 +140,7 @@ def test_timestamp_type_column(env: Env) -> None:
     assert table.to_pylist()[0] == {"offset": 0, "timestamp_type": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_common_dataset_operations(env: Env, filled: str, tmp_path: Path) -> None:
     dataset = pickle.loads(pickle.dumps(read(env, filled)))
     assert len(dataset.to_pandas()) == 1200
@@ -201,7 +201,7 @@ def test_deleted_topic_raises(env: Env) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mapped", [True, False], ids=["mapped", "streamed"])
+@pytest.mark.parametrize("mapped", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["mapped", "streamed"])
 def test_killed_workers_cause_no_loss_or_duplicates(
     env: Env, filled: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mapped: bool
 ) -> None:
@@ -277,7 +277,7 @@ def fail_once(dataset: ray.data.Dataset, marker: Path, before: Callable[[], None
         ("retention", {}, True),
         ("retention", {}, False),
         ("compaction", COMPACTION_PAUSED, True),
-        ("compaction", {"min.cleanable.dirty.ratio": 0}, True),
+        pytest.param("compaction", {"min.cleanable.dirty.ratio": 0}, True, marks=pytest.mark.soak),
     ],
     ids=["retention", "retry in the same process", "compaction", "compaction enabled later"],
 )

@@ -248,7 +248,7 @@ def check_once_in_order(env: Env, topic: str, count: int = ROWS) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("keyed", ["all", "some", "none"])
 @pytest.mark.parametrize("typed", [False, True], ids=["records", "typed"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2))])
 def test_interrupted_and_concurrent_attempts_write_each_row_once(env: Env, keyed: str, typed: bool, seed: int) -> None:
     random = Random(seed)
     options = {"schema": TYPED, "key_column": "name"} if typed else {}
