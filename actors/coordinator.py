@@ -13,7 +13,7 @@ import dataclasses
 import itertools
 import logging
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -39,14 +39,9 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.schemas import (
-    DEFAULT_SCHEMA,
-    data_fields,
-    declared_type,
-    deserialize_schema,
-    parse_typed_schema,
-    serialize_schema,
-)
+from rayqueue.format.log_schema import LogSchema, evolve
+from rayqueue.format.schema_changes import FieldChange, SchemaDefinition
+from rayqueue.format.schemas import parse_columns, serialize_schema
 from rayqueue.net.addresses import format_addresses
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
@@ -106,6 +101,7 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.DELETE_TOPICS,
     rpc.CREATE_PARTITIONS,
     rpc.ALTER_CONFIG,
+    rpc.ALTER_SCHEMA,
     rpc.DESCRIBE_CLUSTER_CONFIG,
     rpc.ELECT_LEADERS,
     rpc.REASSIGN_PARTITIONS,
@@ -702,16 +698,16 @@ class Coordinator(Actor[CoordinatorOptions]):
 class ArrowSchemas:
     """The operations on Arrow schemas that the controller needs. The controller itself does not import pyarrow."""
 
-    def log_schema(self, user_schema: bytes) -> bytes:
-        """Returns the serialized log schema for a topic's schema. An empty one selects Kafka's record format.
+    def first_columns(self, user_schema: bytes) -> bytes:
+        """Checks a user's serialized schema, and returns it with opaque extension types.
 
         Raises:
             SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
         """
-        return serialize_schema(parse_typed_schema(user_schema) if user_schema else DEFAULT_SCHEMA)
+        return serialize_schema(parse_columns(user_schema))
 
-    def columns(self, log_schema: bytes) -> dict[str, bool]:
-        """Returns the names of all columns except `timestamp`, and whether each can be the key."""
+    def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
+        """Returns the names of the current columns, and whether each can be the key."""
         types = pa.types
         key_types = (
             types.is_integer,
@@ -721,9 +717,16 @@ class ArrowSchemas:
             types.is_large_binary,
             types.is_fixed_size_binary,
         )
-        fields = data_fields(deserialize_schema(log_schema))
         # Equal Python objects can have different pickles.
         return {
-            field.name: any(is_type(field.type) for is_type in key_types) and not declared_type(field).is_pickled
-            for field in fields
+            name: any(is_type(column.storage) for is_type in key_types) and not column.is_pickled
+            for name, column in LogSchema(schema).declared.items()
         }
+
+    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange]) -> dict[str, str]:
+        """Checks changes, and returns the new name of each column that remains.
+
+        Raises:
+            IncompatibleSchema: A change breaks a rule.
+        """
+        return evolve(schema, changes)

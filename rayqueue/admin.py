@@ -22,6 +22,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import PartitionLike, PartitionMap
 from rayqueue.client.network.drivers import BlockingDriver
@@ -202,6 +203,63 @@ class AdminClient:
             UnknownTopicOrPartition: One of the topics does not exist.
         """
         return self._run(AdminCore.describe_topics, _evaluated(names), internal)
+
+    def alter_topic_schema(
+        self,
+        name: str,
+        *,
+        add: Mapping[FieldPath, FieldType] | None = None,
+        rename: Mapping[FieldPath, str] | None = None,
+        drop: Iterable[FieldPath] | None = None,
+        widen: Mapping[FieldPath, FieldType] | None = None,
+        make_optional: Iterable[FieldPath] | None = None,
+        schema: pa.Schema | None = None,
+        dry_run: bool = False,
+    ) -> SchemaVersion:
+        """Changes the schema of a typed topic while its producers and consumers run.
+
+        All changes of one call become one version, or none of them applies. Stored records are not rewritten. Readers
+        get them in the current schema, with nulls for fields that were added later. Producers can continue with the
+        former name of a field, and their values for a dropped field are discarded. The rules are those of Apache
+        Iceberg's schema evolution.
+
+        A nested field is given by its path, such as `"address.zip"` or `("address", "zip")`. A path leads through
+        lists and through the values of maps without naming them. A type is an Arrow type, or its text form such as
+        `"list<int32>"`.
+
+        Args:
+            name: The name of the topic.
+            add: The type of each new field. New fields are optional. A field that reuses the name of a dropped one
+                does not have the old values.
+            rename: The new name of each field.
+            drop: The fields to remove. The key column and the column in `partition.by` cannot be dropped.
+            widen: The new type of each field. An integer can get more bits, a float can get more bits, and a decimal
+                can get more digits before the decimal point.
+            make_optional: The required fields that may be null from now on.
+            schema: The whole schema that the topic should have after the other changes. Fields are matched by name,
+                and are added, widened, made optional and reordered as necessary. A rename is never inferred, and a
+                field that this schema lacks must be named in `drop`. If the topic already has this schema, the call
+                changes nothing.
+            dry_run: Whether to check the change and return its result without applying it.
+
+        Returns:
+            The resulting version. Its `changes` are empty if the call had nothing to change.
+
+        Raises:
+            IncompatibleSchema: A field does not exist, a change breaks a rule, or the topic is untyped. The attribute
+                `field` has the path of the field.
+            UnknownTopicOrPartition: The topic does not exist.
+        """
+        edit = SchemaEdit.of(add, rename, drop, widen, make_optional, schema)
+        return self._run(AdminCore.alter_topic_schema, name, edit, dry_run)
+
+    def describe_schema_history(self, name: str) -> list[SchemaVersion]:
+        """Returns all versions of a topic's schema, oldest first. An untyped topic has none.
+
+        Raises:
+            UnknownTopicOrPartition: The topic does not exist.
+        """
+        return self._run(AdminCore.describe_schema_history, name)
 
     def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
         """Returns every setting of a topic by its dotted name, with its effective value and the source of that value.

@@ -34,6 +34,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -186,6 +187,26 @@ class AdminClient:
     ) -> list[TopicDescription]:
         """Describes several topics. See `rayqueue.AdminClient.describe_topics`."""
         return await self._run(AdminCore.describe_topics, names, internal)
+
+    async def alter_topic_schema(
+        self,
+        name: str,
+        *,
+        add: Mapping[FieldPath, FieldType] | None = None,
+        rename: Mapping[FieldPath, str] | None = None,
+        drop: Iterable[FieldPath] | None = None,
+        widen: Mapping[FieldPath, FieldType] | None = None,
+        make_optional: Iterable[FieldPath] | None = None,
+        schema: pa.Schema | None = None,
+        dry_run: bool = False,
+    ) -> SchemaVersion:
+        """Changes the schema of a typed topic. See `rayqueue.AdminClient.alter_topic_schema`."""
+        edit = SchemaEdit.of(add, rename, drop, widen, make_optional, schema)
+        return await self._run(AdminCore.alter_topic_schema, name, edit, dry_run)
+
+    async def describe_schema_history(self, name: str) -> list[SchemaVersion]:
+        """Returns all versions of a topic's schema. See `rayqueue.AdminClient.describe_schema_history`."""
+        return await self._run(AdminCore.describe_schema_history, name)
 
     async def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
         """Returns every setting of a topic. See `rayqueue.AdminClient.describe_topic_config`."""
@@ -818,7 +839,12 @@ class Producer(BaseProducer[AsyncioDriver]):
         async with self._in_order(topic) as deadline:
             state, partition = await self._resume(partial(core.find_topic, topic, partition), deadline)
             prepare = partial(core.prepare_table, state, data, key_column, partition)
-            batches = prepare() if inline else await asyncio.to_thread(prepare)
+            batches = None
+            while batches is None:
+                try:
+                    batches = prepare() if inline else await asyncio.to_thread(prepare)
+                except WouldBlock as blocked:
+                    await self._driver.run(blocked.wait(max(0.0, deadline - time.monotonic())))
             for batch in batches:
                 if inline:
                     batch.partition()

@@ -130,6 +130,27 @@ class SchemaMismatch(RayQueueError, ValueError):
     code = 1001
 
 
+class IncompatibleSchema(SchemaMismatch):
+    """A change of a topic's schema would break its stored records or its producers. Nothing was changed.
+
+    Attributes:
+        field: The path of the field, such as `"address.zip"`, or `None` if the error concerns the whole schema.
+    """
+
+    code = 1030
+
+    def __init__(self, *args: object, field: str | None = None) -> None:
+        super().__init__(*args)
+        self.field = field
+
+
+class UnknownSchemaVersion(RayQueueError):
+    """A batch or a request refers to a schema version that the receiver does not have as expected. Retriable."""
+
+    code = 1031
+    retriable = True
+
+
 class SerializationError(RayQueueError, TypeError):
     """A key or value could not be serialized or deserialized."""
 

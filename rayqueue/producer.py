@@ -90,12 +90,12 @@ class BaseProducer(ABC, Generic[DriverT]):
             topic: The name of the topic.
             value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
                 `value.serializer` accepts. For a typed topic, a dict from column name to value. The value of a tensor
-                or list column can be a NumPy array.
+                or list column can be a NumPy array. In both kinds of topic, `None` is a tombstone.
             key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
-                the same partition. A typed topic takes the key from its key column instead.
+                the same partition. A topic with a key column takes the key from the value, so only a tombstone needs
+                this argument there.
             partition: The partition to write to. By default the partitioner chooses it.
-            headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`. Typed topics have no
-                headers.
+            headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`.
             timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time. The default
                 is the current time.
             on_delivery: A function that the producer calls as `on_delivery(error, metadata)` on its callback thread.
@@ -137,7 +137,11 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             record: Record = (value, key, time_ns(), None)
         else:
-            record, size = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
+            try:
+                record, size = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
+            except WouldBlock:
+                arguments = (state, value, key, partition, headers, timestamp, on_delivery)
+                record, size = self._call(partial(self._core.prepare_record, *arguments))
 
         future_type = self._future_type
         # `client.producer.accumulator` explains why this loop needs no lock.
@@ -259,10 +263,11 @@ class Producer(BaseProducer[BlockingDriver]):
         Args:
             topic: The name of the topic.
             data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, dict of NumPy arrays, list of dicts, or
-                any object with the Arrow stream interface. For a typed topic, it has the topic's columns. For an
-                untyped topic, it has a `value` column and optionally `key`, `headers` and `timestamp`. The metadata
+                any object with the Arrow stream interface. For a typed topic, it has the topic's columns, and
+                optionally the metadata columns `key` (binary), `headers` (map of string to binary) and `tombstone`
+                (bool). For an untyped topic, it has a `value` column and optionally `key` and `headers`. The metadata
                 columns `topic`, `partition`, `offset` and `timestamp_type` are ignored, and `timestamp` sets the record
-                timestamps. If a typed topic has its own column with such a name, the metadata column has a leading
+                timestamps. If a typed topic has a column with such a name, the metadata column has a leading
                 underscore. Serializers apply only to a list of dicts. The further dimensions of a NumPy array become
                 nested lists.
             key_column: For an untyped topic, the column to use as the key instead of `key`.
@@ -280,7 +285,9 @@ class Producer(BaseProducer[BlockingDriver]):
         """
         self._reopen_after_fork()
         state, partition = self._call(partial(self._core.find_topic, topic, partition))
-        return self._append_table(topic, self._core.prepare_table(state, data, key_column, partition))
+        return self._append_table(
+            topic, self._call(partial(self._core.prepare_table, state, data, key_column, partition))
+        )
 
     def _append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
         for batch in batches:

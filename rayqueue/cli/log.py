@@ -144,22 +144,24 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     import pyarrow as pa
 
     from rayqueue.cli.formatting import table_records
-    from rayqueue.client.values.tables import LEADING_COLUMNS, MetadataColumns
+    from rayqueue.client.values.tables import LEADING_COLUMNS
     from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.format.schemas import DEFAULT_SCHEMA, data_fields
+    from rayqueue.format.log_schema import MetadataColumns, timestamp_position
+    from rayqueue.format.schemas import DEFAULT_SCHEMA
 
     table = pa.Table.from_batches([batch.rows])
     header, count = batch.header, table.num_rows
     offsets = range(header.base_offset, header.base_offset + count)
     if header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
         offsets, table = table.column(-1), table.remove_column(table.num_columns - 1)
-    timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(-1)
+    position = timestamp_position(batch.rows.num_columns, header.attributes)
+    timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(position)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
-    fields = data_fields(table.schema)
-    leading_fields = MetadataColumns.for_columns(table.column_names[:-1]).fields()[:LEADING_COLUMNS]
+    fields = list(table.schema.remove(position))
+    leading_fields = MetadataColumns.for_columns([field.name for field in fields]).position_fields()[:LEADING_COLUMNS]
     records = pa.table(
-        [[topic] * count, [partition] * count, offsets, timestamps, *table.columns[:-1]],
+        [[topic] * count, [partition] * count, offsets, timestamps, *table.remove_column(position).columns],
         schema=pa.schema([*leading_fields, *fields]),
     )
     # A segment does not store the key column of a typed topic.

@@ -140,7 +140,7 @@ def produce(
         raise click.UsageError("--key-separator cannot be used with --input-format json.")
     settings = connection.settings()
 
-    from rayqueue.client.admin.descriptions import user_schema
+    from rayqueue.format.log_schema import field_tree
     from rayqueue.client.network.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
@@ -150,7 +150,7 @@ def produce(
         metadata = client.topic(topic, auto_create=True)
     if partition is not None and not 0 <= partition < len(metadata.partitions):
         raise unknown_partition(metadata, partition)  # Fail before reading any input.
-    schema = user_schema(metadata)
+    schema = field_tree(metadata.schema).columns() if metadata.typed else None
     if schema is not None and (key is not None or key_separator or headers):
         raise click.UsageError(
             f"Topic {topic!r} is typed, so --key, --key-separator and --header do not apply. "

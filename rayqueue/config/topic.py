@@ -190,6 +190,12 @@ class TopicConfig(Config, kind="topic"):
     partition_by: str = setting(
         "", text, "Column of a typed topic that is hashed to choose the partition, instead of the key column."
     )
+    schema_validation: str = setting(
+        "strict",
+        one_of("strict", "lenient"),
+        "What a typed topic does with a value from a Kafka client that does not fit its schema. `strict` rejects the "
+        "record's batch. `lenient` stores the fields that fit, together with the original bytes and the reason.",
+    )
     remote_storage_enable: bool = setting(
         False, _remote_storage, f"Accepted for compatibility with Kafka. It must be false, because {_NO_TIERS}."
     )

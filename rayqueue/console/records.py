@@ -17,7 +17,6 @@ from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
-from rayqueue.format.schemas import declared_type
 
 # The positions of the metadata columns in a batch.
 PARTITION, OFFSET, TIMESTAMP = 1, 2, 3
@@ -40,7 +39,7 @@ class StorageLayout(TopicLayout):
     @cached_property
     def declared(self) -> dict[str, ColumnType]:
         """The declared types of `value_columns`. Their extension types are opaque."""
-        return {name: declared_type(self.log_schema.field(name)) for name in self.value_columns}
+        return {name: self.schema.declared[name] for name in self.value_columns}
 
     @cached_property
     def types(self) -> dict[str, ColumnType]:

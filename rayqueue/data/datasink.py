@@ -23,7 +23,8 @@ from rayqueue.data.connection import connect
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.format.column_types import PICKLED_OBJECT
-from rayqueue.format.schemas import declared_type, deserialize_schema
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schemas import declared_type
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
@@ -91,7 +92,7 @@ def write_topic(
         _check_schema(dataset, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        sink = TopicDatasink(target, deserialize_schema(info.schema), write_id)
+        sink = TopicDatasink(target, LogSchema(info.schema).stored(), write_id)
         log.info("Started write %d to topic %s", write_id, topic)
         try:
             records = _execute(dataset, sink, {"ray_remote_args": ray_remote_args, "concurrency": concurrency})
@@ -129,7 +130,7 @@ def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> Non
     schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
     if isinstance(schema, pa.Schema) and schema.names:
         topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-        topic.convert_table(_restore_types(pa.Table.from_batches([], schema), topic.schema), target.key_column)
+        topic.convert_table(_restore_types(pa.Table.from_batches([], schema), topic.schema.stored()), target.key_column)
 
 
 def _describe_cause(error: BaseException) -> str:

@@ -38,7 +38,7 @@ from rayqueue.client.arguments import column_names
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.client.values.decoding import column_to_storage, to_declared
-from rayqueue.client.values.tables import MetadataColumns, TopicLayout
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
@@ -53,6 +53,7 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import MetadataColumns
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
@@ -273,17 +274,18 @@ def measure_range(
 
     queries = [PartitionQuery(offsets.topic, partition, (start, end)) for partition, start, end in slices]
     intervals = []
-    total_bytes, total_records = np.zeros(len(layout.log_schema)), 0
+    total_bytes, total_records = dict.fromkeys(layout.message_columns, 0.0), 0
     for requested, result in zip(slices, client.query_leaders(MEASURE, queries, build_request), strict=True):
         check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
         if records := result.records[-1]:
             columns = (np.array(column, np.int64) for column in (result.offsets, result.records, result.sizes))
             intervals.append(MeasuredInterval(requested.partition, *columns))
-            total_bytes += records * np.array(result.widths)
+            for name in total_bytes:
+                total_bytes[name] += records * result.widths.get(name, 0.0)
             total_records += records
     names = layout.metadata_columns
     computed = {names.offset: 8, names.partition: 4, names.timestamp_type: 4, names.topic: 4 + len(layout.topic)}
-    return intervals, computed | dict(zip(layout.log_schema.names, total_bytes / max(1, total_records), strict=True))
+    return intervals, computed | {name: size / max(1, total_records) for name, size in total_bytes.items()}
 
 
 def replica_nodes(

@@ -554,11 +554,13 @@ def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.File
         )
     size = sum(footer.row_group(index).total_byte_size for index in range(footer.num_row_groups))
     table_rows = min(_LOAD_TABLE_ROWS, max(1, _LOAD_TABLE_BYTES * footer.num_rows // max(1, size)))
-    path_columns = _parse_path_columns(info.path, [field for field in topic.schema if field.name not in schema.names])
+    path_columns = _parse_path_columns(
+        info.path, [field for field in topic.schema.stored() if field.name not in schema.names]
+    )
     for name, value in path_columns.items():
         schema = schema.append(pa.field(name, value.type))
     # INT96 values are in UTC, although the type does not state that.
-    zoned = {field.name for field in topic.schema if pa.types.is_timestamp(field.type) and field.type.tz}
+    zoned = {field.name for field in topic.schema.stored() if pa.types.is_timestamp(field.type) and field.type.tz}
     int96_columns = {
         column.path: "UTC" if column.path in zoned else None
         for column in map(footer.schema.column, range(footer.num_columns))
@@ -650,7 +652,7 @@ def _order_files(files: Sequence[_InputFile], target: WriteTarget) -> list[list[
 def _check_partition_count(files: Sequence[_InputFile], topic: ProducerTopic) -> None:
     """Checks that new records will go to the same partitions as the restored records with the same keys."""
     archived_count = max((file.archive["partitions"] for file in files if file.archive), default=topic.partition_count)
-    has_keys = topic.partition_column if topic.typed else any(file.has_keys for file in files if file.archive)
+    has_keys = topic.partition_column or any(file.has_keys for file in files if file.archive)
     if archived_count == topic.partition_count or not has_keys or not topic.partitioner.uses_keys:
         return
     problem = (

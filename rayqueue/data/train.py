@@ -36,13 +36,14 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.values.decoding import column_to_storage, stack_tensors, to_objects
-from rayqueue.client.values.tables import CONVERSION_ERRORS, MetadataColumns, TopicLayout, to_dataframe
+from rayqueue.client.values.tables import CONVERSION_ERRORS, TopicLayout, to_dataframe
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, SerializationError
 from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
 

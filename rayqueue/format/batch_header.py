@@ -2,13 +2,14 @@
 
 This module imports neither Arrow nor NumPy, so the state machines can use it.
 
-An index entry describes one batch of a segment. It has 80 bytes, little endian::
+An index entry describes one batch of a segment. It has 96 bytes, little endian::
 
-    0   i64 base_offset      40  i64 producer_id      64  i32 leader_epoch
-    8   i64 last_offset      48  u32 length           68  i32 base_sequence
-    16  i64 position         52  u32 header_length    72  i16 producer_epoch
-    24  i64 min_timestamp    56  i32 record_count     74  u16 attributes
-    32  i64 max_timestamp    60  u32 crc              76  u32 entry_crc (CRC32C of bytes 0 to 75)
+    0   i64 base_offset      48  u32 length           72  i16 producer_epoch
+    8   i64 last_offset      52  u32 header_length    74  u16 attributes
+    16  i64 position         56  i32 record_count     76  u16 schema_version
+    24  i64 min_timestamp    60  u32 crc              78  u8  format_version
+    32  i64 max_timestamp    64  i32 leader_epoch     79  13 spare bytes, which are zero
+    40  i64 producer_id      68  i32 base_sequence    92  u32 entry_crc (CRC32C of bytes 0 to 91)
 
 `position` and `length` locate the message in the segment. `header_length` is the length of its IPC metadata.
 
@@ -19,11 +20,14 @@ index entries. Message i starts at ``entries[i].position - entries[0].position``
 from __future__ import annotations
 
 import struct
+from itertools import starmap
 
 import google_crc32c
 import msgspec
 
 from rayqueue.errors import CorruptRecord
+
+FORMAT_VERSION = 2
 
 NO_PRODUCER = -1
 NO_TIMESTAMP = -1
@@ -33,17 +37,40 @@ SEQUENCE_MODULUS = 1 << 31  # Sequence numbers wrap around to 0 at this value.
 COMPRESSION_MASK = 0x07
 COMPRESSION_CODES = {"none": 0, "lz4": 3, "zstd": 4}
 LOG_APPEND_TIME = 1 << 3
+TRANSACTIONAL = 1 << 4
 CONTROL_BATCH = 1 << 5
 DELETE_HORIZON = 1 << 6  # min_timestamp holds the time at which compaction may remove the batch's tombstones.
+# A transactional control batch is a marker, which commits unless it has this bit. A marker has no sequence number, so
+# its base_sequence holds the epoch of the transaction's coordinator.
+ABORT_MARKER = 1 << 7
 SPARSE_BATCH = 1 << 8  # The batch was compacted, and an additional column holds the offset of each row.
+# The optional columns of a typed topic that the batch has. `log_schema` describes them.
+HAS_KEYS = 1 << 9
+HAS_HEADERS = 1 << 10
+HAS_TOMBSTONES = 1 << 11
+HAS_RESCUED = 1 << 12
+OPTIONAL_COLUMNS = HAS_KEYS | HAS_HEADERS | HAS_TOMBSTONES | HAS_RESCUED
+LAYOUT_ATTRIBUTES = OPTIONAL_COLUMNS | SPARSE_BATCH
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.
 
-ENTRY_FIELDS = struct.Struct("<6qIIiIiihHI")
-ENTRY_SIZE = ENTRY_FIELDS.size
-_ENTRY_WITHOUT_CRC = struct.Struct("<6qIIiIiihH")
+_ENTRY_WITHOUT_CRC = struct.Struct("<6qIIiIiihHHB13x")
+_ENTRY = struct.Struct(_ENTRY_WITHOUT_CRC.format + "4x")
+ENTRY_SIZE = _ENTRY.size
 # The CRC32C of any bytes followed by their own little-endian CRC32C has this constant value.
 VALID_ENTRY_CRC = 0x48674BC7
+
+
+class BatchLayout(msgspec.Struct, frozen=True, gc=False):
+    """Determines the columns of a batch. All batches of a segment have the same layout.
+
+    Attributes:
+        schema_version: The version of the topic's schema.
+        attributes: The batch's `LAYOUT_ATTRIBUTES`.
+    """
+
+    schema_version: int = 0
+    attributes: int = 0
 
 
 class BatchHeader(msgspec.Struct, array_like=True, gc=False):
@@ -64,6 +91,53 @@ class BatchHeader(msgspec.Struct, array_like=True, gc=False):
     max_timestamp: int
     attributes: int
     crc: int
+    schema_version: int = 0
+
+    @property
+    def layout(self) -> BatchLayout:
+        return BatchLayout(self.schema_version, self.attributes & LAYOUT_ATTRIBUTES)
+
+
+class IndexEntry(msgspec.Struct, gc=False):
+    """The fields of an index entry, in their stored order."""
+
+    base_offset: int
+    last_offset: int
+    position: int
+    min_timestamp: int
+    max_timestamp: int
+    producer_id: int
+    length: int
+    header_length: int
+    record_count: int
+    crc: int
+    leader_epoch: int
+    base_sequence: int
+    producer_epoch: int
+    attributes: int
+    schema_version: int
+    format_version: int
+
+    @property
+    def layout(self) -> BatchLayout:
+        return BatchLayout(self.schema_version, self.attributes & LAYOUT_ATTRIBUTES)
+
+    def header(self) -> BatchHeader:
+        """Returns the header of the batch."""
+        return BatchHeader(
+            self.base_offset,
+            self.last_offset,
+            self.record_count,
+            self.leader_epoch,
+            self.producer_id,
+            self.producer_epoch,
+            self.base_sequence,
+            self.min_timestamp,
+            self.max_timestamp,
+            self.attributes,
+            self.crc,
+            self.schema_version,
+        )
 
 
 def pack_entry(header: BatchHeader, position: int, length: int, header_length: int) -> bytes:
@@ -90,6 +164,8 @@ def pack_entry(header: BatchHeader, position: int, length: int, header_length: i
         header.base_sequence,
         header.producer_epoch,
         header.attributes,
+        header.schema_version,
+        FORMAT_VERSION,
     )
     return packed + google_crc32c.value(packed).to_bytes(4, "little")
 
@@ -108,17 +184,17 @@ def count_valid_entries(entries: bytes) -> int:
     return count
 
 
-def unpack_headers(entries: bytes) -> list[tuple[BatchHeader, int, int]]:
-    """Returns the batch header, the message length and the metadata length of each index entry.
+def parse_entries(entries: bytes) -> list[IndexEntry]:
+    """Returns whole index entries, without checking their CRCs."""
+    return list(starmap(IndexEntry, _ENTRY.iter_unpack(entries)))
+
+
+def parse_valid_entries(entries: bytes) -> list[IndexEntry]:
+    """Returns index entries after checking their CRCs.
 
     Raises:
         CorruptRecord: An entry is corrupt or incomplete.
     """
     if count_valid_entries(entries) * ENTRY_SIZE != len(entries):
         raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
-    headers = []
-    for fields in ENTRY_FIELDS.iter_unpack(entries):
-        base, last, _, low, high, producer, length, header_length, count, crc, epoch, sequence = fields[:12]
-        header = BatchHeader(base, last, count, epoch, producer, fields[12], sequence, low, high, fields[13], crc)
-        headers.append((header, length, header_length))
-    return headers
+    return list(starmap(IndexEntry, _ENTRY.iter_unpack(entries)))

@@ -1,7 +1,7 @@
 """Decoding stored batches into Arrow record batches, and building the sparse batches of compacted logs.
 
-Compaction turns a batch into a *sparse batch*, which has an additional last column, `offset`. A segment contains either
-only sparse batches or none, so it remains an Arrow stream with one schema.
+Compaction turns a batch into a *sparse batch*, which has an additional last column, `offset`. All batches of a segment
+have the same layout, so it remains an Arrow stream with one schema.
 
 A *gap batch* is a sparse batch without rows or a producer. It covers offsets whose batches were removed completely, so
 that every batch still starts where the previous one ends. It never spans the start of a leader epoch.
@@ -12,26 +12,30 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, SchemaMismatch
+from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     CONTROL_BATCH,
-    ENTRY_FIELDS,
     ENTRY_SIZE,
+    FORMAT_VERSION,
+    LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
     NO_PRODUCER,
     SPARSE_BATCH,
     BatchHeader,
+    BatchLayout,
+    IndexEntry,
     count_valid_entries,
+    parse_entries,
 )
-from rayqueue.format.schemas import deserialize_schema, metadata_column, serialize_schema, timestamp_array
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schemas import deserialize_schema, serialize_schema, timestamp_array
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
@@ -50,6 +54,9 @@ ENTRY = np.dtype(
         ("base_sequence", "<i4"),
         ("producer_epoch", "<i2"),
         ("attributes", "<u2"),
+        ("schema_version", "<u2"),
+        ("format_version", "u1"),
+        ("spare", "V13"),
         ("entry_crc", "<u4"),
     ]
 )
@@ -69,22 +76,21 @@ def unpack_entries(data: bytes) -> Entries:
     return np.frombuffer(data, ENTRY)
 
 
-def batch_header(entry: np.void) -> BatchHeader:
-    """Returns the batch header in an index entry."""
-    base, last, _, low, high, producer, _, _, count, crc, epoch, sequence, producer_epoch, attributes, _ = entry.item()
-    return BatchHeader(base, last, count, epoch, producer, producer_epoch, sequence, low, high, attributes, crc)
+def first_layout(entries: Entries) -> BatchLayout:
+    """Returns the layout of the first batch."""
+    return BatchLayout(int(entries["schema_version"][0]), int(entries["attributes"][0]) & LAYOUT_ATTRIBUTES)
 
 
 # Decoding
 
 
-def check_crc(data: pa.Buffer, start: int, entry: Sequence[Any]) -> None:
+def check_crc(data: pa.Buffer, start: int, entry: IndexEntry) -> None:
     """Checks one message against the CRC in its index entry.
 
     Args:
         data: Consecutive messages.
         start: The position of the message in `data`.
-        entry: The message's index entry, as `ENTRY_FIELDS` unpacks it.
+        entry: The message's index entry.
 
     Raises:
         CorruptRecord: The message is incomplete or does not match the CRC.
@@ -92,8 +98,8 @@ def check_crc(data: pa.Buffer, start: int, entry: Sequence[Any]) -> None:
     _message(data, start, entry, check=True)
 
 
-def _message(data: pa.Buffer, start: int, entry: Sequence[Any], check: bool) -> pa.Buffer:
-    length, header_length, _, crc = entry[6:10]
+def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.Buffer:
+    length, header_length, crc = entry.length, entry.header_length, entry.crc
     if start < 0 or start + length > data.size or header_length > length:
         raise _corrupt(entry, "is incomplete")
     message = data.slice(start, length)
@@ -102,13 +108,15 @@ def _message(data: pa.Buffer, start: int, entry: Sequence[Any], check: bool) -> 
     return message
 
 
-def _corrupt(entry: Sequence[Any], problem: str) -> CorruptRecord:
-    return CorruptRecord(f"The batch with offsets {entry[0]} to {entry[1]} {problem}.", offset=entry[0])
+def _corrupt(entry: IndexEntry, problem: str) -> CorruptRecord:
+    return CorruptRecord(
+        f"The batch with offsets {entry.base_offset} to {entry.last_offset} {problem}.", offset=entry.base_offset
+    )
 
 
-def message_size(data: ipc.Bytes, start: int, entry: Sequence[Any]) -> int:
+def message_size(data: ipc.Bytes, start: int, entry: IndexEntry) -> int:
     """Returns the decompressed size of one message. The arguments are the same as for `check_crc`."""
-    length, header_length, attributes = entry[6], entry[7], entry[13]
+    length, header_length, attributes = entry.length, entry.header_length, entry.attributes
     if not attributes & COMPRESSION_MASK:
         return length
     message = memoryview(data)[start : start + length]
@@ -116,14 +124,14 @@ def message_size(data: ipc.Bytes, start: int, entry: Sequence[Any]) -> int:
 
 
 def read_records(
-    data: ipc.Bytes, start: int, entry: Sequence[Any], check_crc: bool = True
+    data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool = True
 ) -> small_batches.Records | None:
     """Copies the records out of a small batch of the default schema, without using Arrow.
 
     Args:
         data: Consecutive messages.
         start: The position of the message in `data`.
-        entry: The message's index entry, as `ENTRY_FIELDS` unpacks it.
+        entry: The message's index entry.
         check_crc: Whether to check the message's CRC first.
 
     Returns:
@@ -132,60 +140,69 @@ def read_records(
     Raises:
         CorruptRecord: The message is corrupt.
     """
-    _, _, _, _, max_timestamp, _, length, header_length, count, crc, _, _, _, attributes, _ = entry
-    if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH):
+    length, header_length, count, attributes = entry.length, entry.header_length, entry.record_count, entry.attributes
+    if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH) or entry.format_version != FORMAT_VERSION:
         return None
     if count > small_batches.READ_RECORDS_MAX or length > small_batches.BYTES_MAX:
         return None
     if start < 0 or start + length > len(data) or header_length > length:
         raise _corrupt(entry, "is incomplete")
     message = bytes(data[start : start + length])
-    if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], crc):
+    if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], entry.crc):
         raise _corrupt(entry, "does not match its CRC32C")
     try:
         records = small_batches.read_batch(message, header_length, count)
     except CorruptRecord as error:
         raise _corrupt(entry, f"is corrupt ({error})") from error
     if records is not None and attributes & LOG_APPEND_TIME:
-        return records._replace(times=[max_timestamp] * count)
+        return records._replace(times=[entry.max_timestamp] * count)
     return records
 
 
 def decode(
     data: pa.Buffer,
     entries: Entries,
-    schema: pa.Schema,
+    log_schema: LogSchema,
     columns: Sequence[str] | None = None,
     check_crc: bool = True,
 ) -> list[pa.RecordBatch]:
-    """Decodes consecutive batches of one segment. Uncompressed columns share memory with `data`.
+    """Decodes consecutive batches with one layout. Uncompressed columns share memory with `data`.
 
     Args:
         data: The messages.
         entries: Their index entries.
-        schema: The topic's log schema.
-        columns: The columns to return, in this order, or None for all. Sparse batches have `sparse_schema(schema)`.
+        log_schema: The schema version that the batches name.
+        columns: The stored columns to return, in this order, or None for all.
         check_crc: Whether to check the CRC of each message and each entry first.
 
     Returns:
         One record batch for each entry. With `LogAppendTime`, the `timestamp` column holds the append time.
 
     Raises:
-        CorruptRecord: A message or an entry is corrupt, or a message does not have this schema.
+        CorruptRecord: A message or an entry is corrupt, or a batch has another schema version or layout.
         SchemaMismatch: One of `columns` does not exist.
+        UnsupportedVersion: A batch has an unknown format version.
     """
     raw = entries.tobytes()
     if check_crc and (valid := count_valid_entries(raw)) < len(entries):
         raise CorruptRecord(f"Index entry {valid} of {len(entries)} does not match its CRC32C.")
-    fields = list(ENTRY_FIELDS.iter_unpack(raw))
-    log_schema = schema
-    if fields and fields[0][13] & SPARSE_BATCH:
-        schema = sparse_schema(schema)
+    fields = parse_entries(raw)
+    if not fields:
+        return []
+    layout_attributes = fields[0].attributes & LAYOUT_ATTRIBUTES
+    schema = log_schema.stored(layout_attributes)
     indices = None if columns is None else _column_indices(schema, columns)
     batches = []
     for entry in fields:
-        position, max_timestamp, count, attributes = entry[2], entry[4], entry[8], entry[13]
-        message = _message(data, position - fields[0][2], entry, check_crc)
+        count, attributes = entry.record_count, entry.attributes
+        if entry.format_version != FORMAT_VERSION:
+            raise UnsupportedVersion(
+                f"The batch at offset {entry.base_offset} has format version {entry.format_version}, but this release "
+                f"supports only version {FORMAT_VERSION}. Upgrade rayqueue."
+            )
+        if entry.schema_version != log_schema.version or attributes & LAYOUT_ATTRIBUTES != layout_attributes:
+            raise _corrupt(entry, "does not have the layout of its segment")
+        message = _message(data, entry.position - fields[0].position, entry, check_crc)
         try:
             if indices is not None and attributes & COMPRESSION_MASK:
                 # Only the stream reader can skip decompressing a column. That saves more than the copy costs.
@@ -197,7 +214,7 @@ def decode(
         if batch.num_rows != count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
             raise _corrupt(entry, f"has {batch.num_rows} rows instead of {count}")
         if attributes & LOG_APPEND_TIME:
-            batch = _with_timestamp(batch, log_schema.field(-1).name, max_timestamp)
+            batch = _with_timestamp(batch, log_schema.names.timestamp, entry.max_timestamp)
         batches.append(batch if columns is None else batch.select(columns))
     return batches
 
@@ -224,16 +241,6 @@ def _with_timestamp(batch: pa.RecordBatch, name: str, timestamp: int) -> pa.Reco
 
 
 # Sparse batches
-
-
-def sparse_schema(schema: pa.Schema) -> pa.Schema:
-    """Returns the schema of a topic's sparse batches."""
-    return schema.append(pa.field(metadata_column("offset", schema.names), pa.int64(), nullable=False))
-
-
-def is_sparse_schema(schema: pa.Schema) -> bool:
-    """Returns whether a segment's schema ends with offsets. A log schema ends with timestamps."""
-    return bool(schema.field(-1).type == pa.int64())
 
 
 def offsets_of(batch: pa.RecordBatch) -> Offsets:
@@ -277,15 +284,30 @@ def encode_batch(batch: pa.RecordBatch, codec: str = "none") -> ipc.IpcMessage:
     return ipc.split_message(serialize_batch(batch, codec))
 
 
-def gap_batch(schema: pa.Schema, first: int, last: int, leader_epoch: int, timestamp: int) -> ipc.LogBatch:
-    """Returns a gap batch for the offsets from `first` to `last` inclusive. `schema` is the topic's log schema."""
-    header = BatchHeader(first, last, 0, leader_epoch, NO_PRODUCER, -1, -1, timestamp, timestamp, SPARSE_BATCH, 0)
+def gap_batch(
+    schema: pa.Schema, layout: BatchLayout, first: int, last: int, leader_epoch: int, timestamp: int
+) -> ipc.LogBatch:
+    """Returns a gap batch for the offsets from `first` to `last` inclusive, with a sparse layout and its schema."""
+    header = BatchHeader(
+        first,
+        last,
+        0,
+        leader_epoch,
+        NO_PRODUCER,
+        -1,
+        -1,
+        timestamp,
+        timestamp,
+        layout.attributes,
+        0,
+        layout.schema_version,
+    )
     return ipc.to_log_batch(_empty_message(serialize_schema(schema)), header)
 
 
 @lru_cache(maxsize=256)
 def _empty_message(serialized_schema: bytes) -> ipc.IpcMessage:
-    schema = sparse_schema(deserialize_schema(serialized_schema))
+    schema = deserialize_schema(serialized_schema)
     return encode_batch(pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema))
 
 

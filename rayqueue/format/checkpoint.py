@@ -17,7 +17,7 @@ SNAPSHOT_SUFFIX = ".snapshot"
 # The suffix of the marker of a log that has no directory because nothing was written to it.
 UNWRITTEN_SUFFIX = ".unwritten"
 # The version of the whole directory, including its indexes and snapshots.
-VERSION = 2
+VERSION = 3
 # The value of `corrupt_offset` after a failed write or fsync, when any part of the log may be affected.
 ANY_OFFSET = -1
 

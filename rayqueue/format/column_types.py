@@ -404,8 +404,24 @@ def validity(array: pa.Array) -> npt.NDArray[np.bool_]:
     """Returns for each row of an array whether it is not null."""
     if not array.null_count:
         return np.ones(len(array), np.bool_)
+    if array.null_count == len(array):  # An array of the null type has no bitmap.
+        return np.zeros(len(array), np.bool_)
+    return _bits(array, array.buffers()[0])
+
+
+def boolean_values(array: pa.Array) -> npt.NDArray[np.bool_]:
+    """Returns the values of a boolean array without nulls."""
+    return _bits(array, array.buffers()[1]) if len(array) else np.zeros(0, np.bool_)
+
+
+def boolean_array(values: npt.NDArray[np.bool_]) -> pa.Array:
+    """Returns the values as a boolean array."""
+    return pa.Array.from_buffers(pa.bool_(), len(values), [None, pa.py_buffer(np.packbits(values, bitorder="little"))])
+
+
+def _bits(array: pa.Array, bitmap: pa.Buffer) -> npt.NDArray[np.bool_]:
     start, skipped = divmod(array.offset, 8)
-    bits = np.unpackbits(np.frombuffer(array.buffers()[0], np.uint8)[start:], None, skipped + len(array), "little")
+    bits = np.unpackbits(np.frombuffer(bitmap, np.uint8)[start:], None, skipped + len(array), "little")
     return bits[skipped:].view(np.bool_)
 
 

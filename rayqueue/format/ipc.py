@@ -11,10 +11,10 @@ The value is fixed-width hexadecimal text, so it is valid UTF-8 for every Arrow 
       4    vtables: Message (14 bytes), KeyValue (8), RecordBatch (12), BodyCompression (8)
       48   Message: version V5, header type RecordBatch, -> RecordBatch, -> [KeyValue], body length
       72   [KeyValue] with one element, whose key is "rayqueue"
-      108  The value: u32 length, 114 hex digits (format version, BatchHeader, CRC)
-      232  RecordBatch: length, -> nodes, -> buffers, -> compression
-      256  BodyCompression (unreferenced if the body is not compressed)
-      268  u32 count, FieldNode structs of 16 bytes
+      108  The value: u32 length, 130 hex digits (format version, BatchHeader, 6 spare bytes, CRC)
+      248  RecordBatch: length, -> nodes, -> buffers, -> compression
+      272  BodyCompression (unreferenced if the body is not compressed)
+      284  u32 count, FieldNode structs of 16 bytes
       ...  u32 count, Buffer structs of 16 bytes
 
 In this package, "metadata" means everything before the body, including the 8-byte prefix. The CRC32C of a batch covers
@@ -38,11 +38,10 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
-from rayqueue.format.batch_header import COMPRESSION_MASK, BatchHeader
+from rayqueue.format.batch_header import COMPRESSION_MASK, FORMAT_VERSION, BatchHeader
 
 Bytes: TypeAlias = "bytes | memoryview | pa.Buffer"
 
-FORMAT_VERSION = 1
 CONTINUATION = 0xFFFFFFFF
 PREFIX = struct.Struct("<Ii")
 PREFIX_SIZE = PREFIX.size
@@ -51,14 +50,15 @@ SCHEMA = 1  # MessageHeader.Schema
 RECORD_BATCH = 3  # MessageHeader.RecordBatch
 METADATA_V5 = 4  # MetadataVersion.V5
 
-_HEADER = struct.Struct(">BHqiiiqhiqq")  # The CRC follows.
+_HEADER = struct.Struct(">BHqiiiqhiqqH6x")  # The CRC follows.
 _ZERO_CRC = b"00000000"
 VALUE_DIGITS = 2 * _HEADER.size + len(_ZERO_CRC)
 VERSION_DIGITS = b"%02x" % FORMAT_VERSION
 
 # Positions in the flatbuffer.
-_RECORD_BATCH_TABLE = 232
-_NODES = 272
+_RECORD_BATCH_TABLE = 248
+_COMPRESSION_TABLE = 272
+_NODES = 288
 # Positions in the message.
 BODY_LENGTH_AT = PREFIX_SIZE + 64
 SIGNATURE_AT = PREFIX_SIZE + 72
@@ -80,7 +80,8 @@ _ROOT_AND_VTABLES = {
 _MESSAGE = struct.Struct("<ihBxIIq")
 _RECORD_BATCH = struct.Struct("<iIqII")
 _COMPRESSION = {
-    codec: struct.pack("<ibb2x", 256 - 38, code, 0) for code, codec in (*_ARROW_CODECS.items(), (0, "none"))
+    codec: struct.pack("<ibb2x", _COMPRESSION_TABLE - 38, code, 0)
+    for code, codec in (*_ARROW_CODECS.items(), (0, "none"))
 }
 _COUNT = struct.Struct("<4xI")
 _UINT16 = struct.Struct("<H")
@@ -326,7 +327,11 @@ def metadata_template(message: IpcMessage) -> tuple[bytes, bytes]:
     after = (
         bytes(PREFIX_SIZE + table - CRC_END),
         _RECORD_BATCH.pack(
-            table - 26, _NODES - 4 - (table + 4), message.length, buffers_at - 4 - (table + 16), 256 - (table + 20)
+            table - 26,
+            _NODES - 4 - (table + 4),
+            message.length,
+            buffers_at - 4 - (table + 16),
+            _COMPRESSION_TABLE - (table + 20),
         ),
         _COMPRESSION[message.codec],
         _COUNT.pack(len(nodes) // 16),
@@ -359,6 +364,7 @@ def build_metadata(template: tuple[bytes, bytes], header: BatchHeader, body_crc:
             header.base_sequence,
             header.min_timestamp,
             header.max_timestamp,
+            header.schema_version,
         )
     )
     header.crc = crc = google_crc32c.extend(body_crc, before + _ZERO_CRC + after)
@@ -381,8 +387,10 @@ def read_header(metadata: bytes) -> BatchHeader:
         crc = int(metadata[CRC_AT:CRC_END], 16)
     except (ValueError, struct.error) as error:
         raise CorruptRecord("The batch header is corrupt.") from error
-    _, attributes, base, delta, count, epoch, producer, producer_epoch, sequence, low, high = values
-    return BatchHeader(base, base + delta, count, epoch, producer, producer_epoch, sequence, low, high, attributes, crc)
+    _, attributes, base, delta, count, epoch, producer, producer_epoch, sequence, low, high, version = values
+    return BatchHeader(
+        base, base + delta, count, epoch, producer, producer_epoch, sequence, low, high, attributes, crc, version
+    )
 
 
 def check_version(metadata: bytes, body: Bytes) -> None:

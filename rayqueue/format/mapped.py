@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError, UnsupportedVersion
-from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
 from rayqueue.format.checkpoint import named_offsets, read_checkpoint
 from rayqueue.format.segment import DATA_SUFFIX, CorruptIndex, LogSlice, Segment
 
@@ -106,7 +106,8 @@ class MappedLog:
         bases = named_offsets(os.listdir(self._directory), DATA_SUFFIX)
         if not bases or offset < bases[0]:
             raise OffsetOutOfRange(f"Offset {offset} is no longer in {self._directory}.")
-        segment = Segment(self._files, self._directory, bases[bisect_right(bases, offset) - 1])
+        # The layout of a segment matters only to its writer. A reader takes it from each index entry.
+        segment = Segment(self._files, self._directory, bases[bisect_right(bases, offset) - 1], BatchLayout())
         self._data, self._inode = _map_file(segment.data_path)
         # A truncation writes the checkpoint first. If the generation is unchanged, this file is from before any
         # truncation, and the caller's high watermark applies to it.

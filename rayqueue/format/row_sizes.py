@@ -25,6 +25,14 @@ def stored_size(kind: pa.DataType) -> float:
     return 4 if types.is_nested(kind) or _has_variable_bytes(kind) else float(kind.bit_width / 8)
 
 
+def null_size(kind: pa.DataType) -> float:
+    """Returns the bytes that a null takes, with its validity bit. It is as large as a value of a fixed-size type."""
+    size = 1 / 8 + stored_size(kind)
+    if pa.types.is_struct(kind):
+        return size + sum(null_size(field.type) for field in kind)
+    return size + (kind.list_size * null_size(kind.value_type) if pa.types.is_fixed_size_list(kind) else 0)
+
+
 def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, byte_size: float = 1) -> Sizes:
     """Returns the size of each row.
 

@@ -1,19 +1,16 @@
-"""The Arrow schemas of topics, and helpers that build their columns.
-
-The *log schema* of a topic is the schema of its segments. A default topic has the fields of a Kafka record: `key`,
-`value`, `headers` and `timestamp`. A typed topic has the user's columns, followed by `timestamp`. The record's
-timestamp is therefore always the last column.
+"""Arrow schemas as topics use them, and helpers that build columns. `log_schema` describes the stored columns.
 
 A typed topic's columns can have any names. If one of them has the name of a metadata column, such as `timestamp` or
 `offset`, the metadata column is renamed instead. See `metadata_column`.
 
-A log schema has only storage types. If a column was declared with another type, the metadata of its field contains the
-declared field as a serialized, opaque schema. See `column_types`.
+The schema of a segment has only storage types. If a column was declared with another type, the metadata of its field
+contains the declared field as a serialized, opaque schema. See `column_types`.
 """
 
 from __future__ import annotations
 
 import base64
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 import numpy as np
@@ -41,29 +38,29 @@ _DECLARED_KEY = b"rayqueue:declared"
 _JOINED_VALUES = 512
 
 
-def _log_field(column: ColumnType) -> pa.Field:
+def log_field(column: ColumnType) -> pa.Field:
+    """Returns the field with which a segment stores a column."""
     if column.is_plain:
         return column.storage_field
-    column.check_dictionaries()
     declared = serialize_schema(pa.schema([column.to_field().with_name("")]))
     return column.storage_field.with_metadata({_DECLARED_KEY: base64.b64encode(declared)})
 
 
-def declared_type(log_field: pa.Field) -> ColumnType:
-    """Returns the declared type of a field of a log schema. Its extension types are opaque.
+def declared_type(stored: pa.Field) -> ColumnType:
+    """Returns the declared type of a field that `log_field` has returned. Its extension types are opaque.
 
     Raises:
         SchemaMismatch: The field's metadata is corrupt.
     """
-    encoded = (log_field.metadata or {}).get(_DECLARED_KEY)
+    encoded = (stored.metadata or {}).get(_DECLARED_KEY)
     if encoded is None:
-        return ColumnType(log_field)
+        return ColumnType(stored)
     try:
-        column = ColumnType(deserialize_schema(base64.b64decode(encoded)).field(0).with_name(log_field.name))
+        column = ColumnType(deserialize_schema(base64.b64decode(encoded)).field(0).with_name(stored.name))
     except (ValueError, IndexError) as error:
-        raise SchemaMismatch(f"The declared type of column {log_field.name!r} is corrupt: {error}") from error
-    if column.storage != log_field.type:
-        raise SchemaMismatch(f"The declared type of column {log_field.name!r} does not match its storage type.")
+        raise SchemaMismatch(f"The declared type of column {stored.name!r} is corrupt: {error}") from error
+    if column.storage != stored.type:
+        raise SchemaMismatch(f"The declared type of column {stored.name!r} does not match its storage type.")
     return column
 
 
@@ -79,13 +76,18 @@ def metadata_column(name: str, columns: Collection[str]) -> str:
     return name
 
 
-def data_fields(log_schema: pa.Schema) -> list[pa.Field]:
-    """Returns the fields of a log schema without the record's timestamp."""
-    return list(log_schema)[:-1]
+def sparse_schema(schema: pa.Schema) -> pa.Schema:
+    """Returns the schema of a batch after compaction, which appends the offset of each row."""
+    return schema.append(pa.field(metadata_column("offset", schema.names), pa.int64(), nullable=False))
 
 
-def typed_log_schema(schema: pa.Schema) -> pa.Schema:
-    """Returns the log schema of a typed topic with the user's `schema`.
+def is_sparse_schema(schema: pa.Schema) -> bool:
+    """Returns whether a segment's schema ends with offsets. No other system column has their type."""
+    return bool(schema.field(len(schema) - 1).type == pa.int64())
+
+
+def opaque_columns(schema: pa.Schema) -> pa.Schema:
+    """Returns a user's schema with opaque extension types, and without any other metadata.
 
     Raises:
         SchemaMismatch: The number of columns is invalid, a name is repeated, or a type cannot be stored.
@@ -93,35 +95,47 @@ def typed_log_schema(schema: pa.Schema) -> pa.Schema:
     names = schema.names
     if not names or len(names) > MAX_COLUMNS:
         raise SchemaMismatch(f"A typed topic must have 1 to {MAX_COLUMNS} columns, not {len(names)}.")
-    repeated = sorted({name for name in names if names.count(name) > 1})
+    repeated = sorted(name for name, count in Counter(names).items() if count > 1)
     if repeated:
         raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
-    fields = [_log_field(ColumnType(field)) for field in schema]
-    return pa.schema([*fields, pa.field(metadata_column("timestamp", names), TIMESTAMP_TYPE, nullable=False)])
+    columns = [ColumnType(field) for field in schema]
+    for column in columns:
+        column.check_dictionaries()
+    return pa.schema([column.to_field() for column in columns])
 
 
-def parse_typed_schema(data: bytes) -> pa.Schema:
-    """Returns the log schema for the serialized schema of a client, which may be hostile.
+def check_columns(schema: pa.Schema) -> pa.Schema:
+    """Returns `opaque_columns` for the schema of a client, which may be hostile.
 
     The schema is stored permanently, and every replica of the topic opens it. So this function first performs the
     operations that a replica needs, on a batch without rows.
 
     Raises:
-        SchemaMismatch: The bytes are not a schema, or a log cannot use the schema.
+        SchemaMismatch: A log cannot use the schema.
     """
-    check_schema_message(data)
     try:
-        schema = deserialize_schema(serialize_schema(typed_log_schema(deserialize_schema(data))))
-        empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
-        for column in pa.ipc.read_record_batch(empty.serialize(), schema).columns:
+        columns = deserialize_schema(serialize_schema(opaque_columns(schema)))
+        stored = deserialize_schema(serialize_schema(pa.schema([log_field(ColumnType(field)) for field in columns])))
+        empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in stored.types], schema=stored)
+        for column in pa.ipc.read_record_batch(empty.serialize(), stored).columns:
             column.validate(full=True)
-        for field in schema:
+        for field in stored:
             declared_type(field)
     except SchemaMismatch:
         raise
     except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
         raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error
-    return schema
+    return columns
+
+
+def parse_columns(data: bytes) -> pa.Schema:
+    """Returns `check_columns` for a serialized schema.
+
+    Raises:
+        SchemaMismatch: The bytes are not a schema, or a log cannot use the schema.
+    """
+    check_schema_message(data)
+    return check_columns(deserialize_schema(data))
 
 
 def serialize_schema(schema: pa.Schema) -> bytes:

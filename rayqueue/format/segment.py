@@ -20,15 +20,18 @@ from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     DELETE_HORIZON,
-    ENTRY_FIELDS,
     ENTRY_SIZE,
     NO_TIMESTAMP,
+    SPARSE_BATCH,
     VALID_ENTRY_CRC,
+    BatchLayout,
+    IndexEntry,
     count_valid_entries,
     entry_is_valid,
     pack_entry,
+    parse_entries,
 )
-from rayqueue.format.batches import Entries, message_size, sparse_schema, unpack_entries
+from rayqueue.format.batches import Entries, message_size, unpack_entries
 from rayqueue.format.checkpoint import offset_path
 from rayqueue.format.column_types import read_opaque_schema
 from rayqueue.format.ipc import LogBatch
@@ -104,11 +107,6 @@ class CorruptIndex(Exception):
         self.segment = segment
 
 
-def schema_message(schema: pa.Schema, sparse: int) -> bytes:
-    """Returns the message that starts a segment of a topic with the given log schema."""
-    return serialize_schema(sparse_schema(schema) if sparse else schema)
-
-
 class Segment:
     """A segment. One thread at a time modifies it, and any thread can read it.
 
@@ -119,7 +117,7 @@ class Segment:
         base_offset: The first offset.
         next_offset: The offset after the last batch.
         size: The position after the last batch in the data file.
-        sparse: `SPARSE_BATCH` if the batches are sparse, otherwise 0.
+        layout: The layout of all batches.
         created_ms: The time of the first append. After a restart it can be the time of the last append instead.
         index: The number of entries in the index file, and the entries that have not been written yet.
         synced_size: The value that `size` had before the last fsync of the data file.
@@ -138,14 +136,14 @@ class Segment:
         "data_path",
         "index",
         "index_path",
+        "layout",
         "next_offset",
         "size",
-        "sparse",
         "synced_size",
         "timestamps",
     )
 
-    def __init__(self, files: FileSystem, directory: str, base_offset: int, sparse: int = 0) -> None:
+    def __init__(self, files: FileSystem, directory: str, base_offset: int, layout: BatchLayout) -> None:
         self._files = files
         self._data_file: AppendFile | None = None
         self._index_file: AppendFile | None = None
@@ -154,11 +152,16 @@ class Segment:
         self.index_path = offset_path(directory, base_offset, INDEX_SUFFIX)
         self.base_offset = self.next_offset = base_offset
         self.size = self.synced_size = 0
-        self.sparse = sparse
+        self.layout = layout
         self.created_ms = NO_TIMESTAMP
         self.index = (0, b"")
         self.checkpointed = False
         self.timestamps = Timestamps()
+
+    @property
+    def sparse(self) -> bool:
+        """Whether the batches were compacted."""
+        return bool(self.layout.attributes & SPARSE_BATCH)
 
     @property
     def batch_count(self) -> int:
@@ -335,42 +338,47 @@ class Segment:
         raw, fields = self._select(row, offset, max_bytes, limit)
         if not fields:
             return None
-        start = fields[0][2]
-        length = fields[-1][2] + fields[-1][6] - start
+        start = fields[0].position
+        length = fields[-1].position + fields[-1].length - start
         data = read_data(start, length) if read_data else self._files.read(self.data_path, start, length)
         available, count, total, end = len(data), 0, 0, 0
         for entry in fields:
-            size = entry[6]
+            size = entry.length
             if end + size > available:
                 break
-            if entry[13] & COMPRESSION_MASK:
+            if entry.attributes & COMPRESSION_MASK:
                 size = message_size(data, end, entry)
             if count and total + size > max_bytes:
                 break
-            count, total, end = count + 1, total + size, end + entry[6]
+            count, total, end = count + 1, total + size, end + entry.length
         if not count:
-            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=fields[0][0])
-        next_offset = fields[count - 1][1] + 1
+            raise CorruptRecord(
+                f"{self.data_path} ends within the batch at offset {offset}.", offset=fields[0].base_offset
+            )
+        next_offset = fields[count - 1].last_offset + 1
         self._next_read = (next_offset, row + count)
-        return LogSlice(raw[: count * ENTRY_SIZE], data[:end], fields[0][0], next_offset, total)
+        return LogSlice(raw[: count * ENTRY_SIZE], data[:end], fields[0].base_offset, next_offset, total)
 
-    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, list[tuple[int, ...]]]:
+    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, list[IndexEntry]]:
         """Returns the index entries from `row` whose stored size fits the limits, both packed and unpacked."""
-        raw, selected, size, crc32c = b"", list[tuple[int, ...]](), 0, google_crc32c.value
+        raw, selected, size, crc32c = b"", list[IndexEntry](), 0, google_crc32c.value
         block_entries = 16
         while block := self._read_index(row + len(selected), min(block_entries, limit - offset)):
             at = len(raw)
             raw += block
-            for entry in ENTRY_FIELDS.iter_unpack(block):
-                if crc32c(raw[at : at + ENTRY_SIZE]) != VALID_ENTRY_CRC or not entry[0] <= offset <= entry[1]:
+            for entry in parse_entries(block):
+                if (
+                    crc32c(raw[at : at + ENTRY_SIZE]) != VALID_ENTRY_CRC
+                    or not entry.base_offset <= offset <= entry.last_offset
+                ):
                     if selected:
                         return raw, selected
                     raise CorruptIndex(self)
-                size += entry[6]
-                if entry[1] >= limit or (selected and size > max_bytes):
+                size += entry.length
+                if entry.last_offset >= limit or (selected and size > max_bytes):
                     return raw, selected
                 selected.append(entry)
-                offset, at = entry[1] + 1, at + ENTRY_SIZE
+                offset, at = entry.last_offset + 1, at + ENTRY_SIZE
             if offset >= limit:
                 break
             block_entries *= 4
@@ -400,20 +408,22 @@ class Segment:
 
 
 class SegmentWriter:
-    """Writes a complete segment under temporary names, for compaction and salvage.
+    """Writes a complete segment under temporary names, for compaction and salvage. `schema` belongs to `layout`.
 
     Attributes:
         segment: The segment as it will be once the caller has renamed the files.
         paths: The temporary and the final path of the data file, and then of the index.
     """
 
-    def __init__(self, files: FileSystem, directory: str, base_offset: int, schema: pa.Schema, sparse: int) -> None:
-        self.segment = segment = Segment(files, directory, base_offset, sparse)
+    def __init__(
+        self, files: FileSystem, directory: str, base_offset: int, schema: pa.Schema, layout: BatchLayout
+    ) -> None:
+        self.segment = segment = Segment(files, directory, base_offset, layout)
         self.paths = [(path + TEMPORARY_SUFFIX, path) for path in (segment.data_path, segment.index_path)]
         self._files = files
         self.discard()
         self._data_file, self._index_file = (files.open_append(temporary) for temporary, _ in self.paths)
-        self._pieces: list[Piece] = [schema_message(schema, sparse)]
+        self._pieces: list[Piece] = [serialize_schema(schema)]
         self._entries: list[bytes] = []
         segment.size = len(self._pieces[0])
 

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from rayqueue.format.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
@@ -94,21 +95,27 @@ class TopicInfo(msgspec.Struct, array_like=True):
     """The metadata of a topic.
 
     Attributes:
-        schema: The Arrow schema of the log, in IPC format.
-        typed: Whether the user provided a schema.
-        key_column: The key column of a typed topic, or "".
+        schema: All versions of the topic's schema.
         configs: The effective value of every setting, by dotted name.
         overrides: The names of the settings that were set on this topic.
     """
 
     name: str
     topic_id: bytes
-    schema: bytes
-    typed: bool
-    key_column: str
+    schema: SchemaDefinition
     configs: dict[str, str]
     partitions: list[PartitionInfo]
     overrides: list[str] = []
+
+    @property
+    def typed(self) -> bool:
+        """Whether the topic has a user-defined schema."""
+        return self.schema.typed
+
+    @property
+    def key_column(self) -> str:
+        """The key column of a typed topic, or ""."""
+        return self.schema.key_column
 
 
 class MetadataRequest(msgspec.Struct, array_like=True):
@@ -236,6 +243,24 @@ class AlterConfigRequest(msgspec.Struct, array_like=True):
 
     name: Name
     configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
+    timeout_ms: int = 30_000
+    validate_only: bool = False
+
+
+class AlterSchemaRequest(msgspec.Struct, array_like=True):
+    """Adds a version to the schema of a typed topic. A retry of a request that has succeeded changes nothing.
+
+    Attributes:
+        base_version: The version to which the changes apply. If the topic has moved on, the result is
+            `UnknownSchemaVersion`, and the client computes its changes again.
+        timestamp_ms: The client's clock, in milliseconds since the epoch. It also identifies a retry.
+    """
+
+    name: Name
+    topic_id: TopicId
+    base_version: int
+    changes: FieldChanges
+    timestamp_ms: Annotated[int, msgspec.Meta(ge=0, le=9_000_000_000_000)]
     timeout_ms: int = 30_000
     validate_only: bool = False
 
@@ -543,6 +568,7 @@ REGISTER_GROUP_ACTOR = Api(10_216, "RegisterGroupActor", RegisterGroupActor, Reg
 ALLOCATE_PRODUCER_IDS = Api(10_217, "AllocateProducerIds", AllocateProducerIds, ProducerIdBlock, members_only=True)
 REGISTER_CONSOLE = Api(10_218, "RegisterConsole", RegisterConsole, Registered, members_only=True)
 DESCRIBE_CLUSTER_CONFIG = Api(10_230, "DescribeClusterConfig", DescribeClusterConfigRequest, ClusterConfigResponse)
+ALTER_SCHEMA = Api(10_240, "AlterSchema", AlterSchemaRequest, TopicsResponse, max_bytes=1 << 20)
 ALTER_CLUSTER_CONFIG = Api(10_231, "AlterClusterConfig", AlterClusterConfigRequest, ClusterConfigResponse)
 
 

@@ -43,8 +43,9 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         leader_epoch: The latest leader epoch that the producer knows, or -1.
-        attributes: The compression bits of the batch header.
+        attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
+        schema_version: The version of the topic's schema with which the producer encoded the batch.
         position: The position of the message in the connection's shared memory, in bytes.
         size: The size of the message in the shared memory, or 0 if the message is in the frame.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
@@ -62,6 +63,7 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     max_timestamp: Timestamp
     attributes: UInt16
     crc: UInt32
+    schema_version: UInt16 = 0
     position: Int64 = 0
     size: Int64 = 0
     is_pipelined: bool = False
@@ -87,6 +89,7 @@ class ProduceResult(msgspec.Struct, array_like=True, gc=False):
         base_offset: The offset of the first record, or -1 after an error.
         timestamp: The append time if the topic uses `LogAppendTime`, or -1.
         appended: Whether the error occurred after the leader had appended the batch, which may still be committed.
+        schema_version: The current version of the topic's schema, or 0 after an error.
     """
 
     base_offset: int
@@ -94,6 +97,7 @@ class ProduceResult(msgspec.Struct, array_like=True, gc=False):
     error: int = 0
     message: str = ""
     appended: bool = False
+    schema_version: int = 0
 
 
 class ProduceResponse(msgspec.Struct, array_like=True, gc=False):
@@ -398,13 +402,13 @@ class MeasureResult(msgspec.Struct, array_like=True):
         offsets: Offsets at batch boundaries, in ascending order.
         records: The number of records before each offset.
         sizes: The number of stored bytes before each offset.
-        widths: The bytes per record that each column of the first batch takes in memory.
+        widths: The bytes per record that the columns of the first batch take in memory, by their current names.
     """
 
     offsets: list[int] = []
     records: list[int] = []
     sizes: list[int] = []
-    widths: list[float] = []
+    widths: dict[str, float] = {}
     error: int = 0
     message: str = ""
 

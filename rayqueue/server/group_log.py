@@ -32,6 +32,7 @@ from rayqueue._internal.clock import wall_ms
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, from_code
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.ipc import wire_crc_of
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 from rayqueue.format.small_batches import WRITE_RECORDS_MAX, write_message
 from rayqueue.net.connection import ClientConnection
@@ -162,7 +163,7 @@ class ShardLog:
             if not 0 <= start <= messages.size:
                 raise CorruptRecord(f"The index entry at offset {self._position} has an invalid position.")
             records: list[EncodedRecord] = []
-            for batch in decode(messages.slice(start), selected, DEFAULT_SCHEMA, ["key", "value"]):
+            for batch in decode(messages.slice(start), selected, UNTYPED_SCHEMA, ["key", "value"]):
                 for row in range(0, batch.num_rows, RECORDS_PER_STEP):
                     keys, values = batch.slice(row, RECORDS_PER_STEP).columns
                     records += zip(keys.to_pylist(), values.to_pylist(), strict=True)

@@ -306,8 +306,8 @@ class InProcessCluster:
             partitions = list(replica.manager.partitions.values()) if replica.manager else []
             self.stop_replica(broker_id, slot)
             for partition in partitions:
-                directory, schema = partition.directory, partition.topic.schema
-                log = Log.open(OsFiles(), directory, schema, partition.config, marker_path(directory), unclean=True)
+                directory, schemas = partition.directory, partition.topic.schemas
+                log = Log.open(OsFiles(), directory, schemas, partition.config, marker_path(directory), unclean=True)
                 log.truncate(max(log.start_offset, log.end_offset - lost_records))
                 log.close()
             path = shutdown_file(replica.options, replica.slot)

@@ -10,6 +10,7 @@ that has already been sent may still take effect.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import difflib
 import logging
 import time
@@ -34,6 +35,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
     user_schema,
 )
+from rayqueue.client.admin.schema_changes import SchemaEdit, SchemaVersion, describe_versions, plan_changes, same_type
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -47,7 +49,7 @@ from rayqueue.client.arguments import (
     topic_partitions,
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
-from rayqueue.client.values.tables import pandas_field
+from rayqueue.client.values.schema_text import declared_columns
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
@@ -67,17 +69,16 @@ from rayqueue.errors import (
     RayQueueError,
     SchemaMismatch,
     TopicAlreadyExists,
+    UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
 )
 from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import LogSchema, evolve, field_tree
+from rayqueue.format.schema_changes import SchemaUpdate
 from rayqueue.format.schemas import (
-    data_fields,
-    declared_type,
     deserialize_schema,
-    leaf_types,
     serialize_schema,
-    typed_log_schema,
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
@@ -85,6 +86,7 @@ from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, E
 from rayqueue.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
     ALTER_CONFIG,
+    ALTER_SCHEMA,
     CREATE_PARTITIONS,
     CREATE_TOPICS,
     DELETE_TOPICS,
@@ -95,6 +97,7 @@ from rayqueue.protocol.controller import (
     REASSIGN_PARTITIONS,
     AlterClusterConfigRequest,
     AlterConfigRequest,
+    AlterSchemaRequest,
     BrokerInfo,
     ChangeResponse,
     ClusterConfigResponse,
@@ -238,6 +241,32 @@ class AdminCore:
             topics = [by_name[name] for name in names]
         logs = await self._describe_logs(topics)
         return [descriptions.describe_topic(topic, logs) for topic in topics]
+
+    # Schemas
+
+    async def describe_schema_history(self, name: str) -> list[SchemaVersion]:
+        return describe_versions((await self._topic(name)).schema)
+
+    async def alter_topic_schema(self, name: str, edit: SchemaEdit, dry_run: bool) -> SchemaVersion:
+        attempts = 0
+        while True:
+            topic = await self._topic(name)
+            definition, changes = topic.schema, plan_changes(name, topic.schema, edit)
+            if not changes:
+                return dataclasses.replace(describe_versions(definition)[-1], changes=[])
+            request = AlterSchemaRequest(
+                name, topic.topic_id, definition.version, changes, wall_ms(), CHANGE_TIMEOUT_MS, dry_run
+            )
+            response = await (self._ask_coordinator if dry_run else self._change)(ALTER_SCHEMA, request)
+            try:
+                _check_results(response.results, "change")
+            except UnknownSchemaVersion:  # Another client has changed the schema in the meantime.
+                await self._scheduler.sleep(self._network.backoff(attempts))
+                attempts += 1
+                continue
+            key_column = definition.key_column and evolve(definition, changes)[definition.key_column]
+            update = SchemaUpdate(changes, key_column, request.timestamp_ms)
+            return describe_versions(definition.with_update(update))[-1]
 
     # Settings
 
@@ -628,7 +657,7 @@ def _topic_spec(topic: NewTopic) -> TopicSpec:
     partitions = _count(topic.partitions, "partitions", InvalidPartitions)
     factor = topic.replication_factor
     replicas = -1 if factor is None else _count(factor, "replication_factor", InvalidReplicationFactor)
-    columns = None if topic.schema is None else _declared_columns(topic.schema)
+    columns = None if topic.schema is None else declared_columns(topic.schema)
     if topic.key_column is not None:
         _check_column(topic.key_column, columns, "key_column", SchemaMismatch)
     if not isinstance(topic.config or {}, Mapping):
@@ -670,32 +699,6 @@ def _count(value: object, name: str, error_class: type[RayQueueError]) -> int:
     return number
 
 
-def _declared_columns(schema: Any) -> pa.Schema:
-    """Validates the user's columns, and returns them with opaque extension types."""
-    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
-        base = schema.base_schema
-        if isinstance(base, pa.Schema):
-            schema = pa.schema([field for field in base if field.name in schema.names])
-        else:
-            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
-    if not isinstance(schema, pa.Schema):
-        raise SchemaMismatch(
-            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
-        )
-    columns = data_fields(typed_log_schema(schema))
-    # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
-    for field in columns:
-        for timestamp_type in filter(pa.types.is_timestamp, leaf_types(field.type)):
-            try:
-                pa.scalar(0, timestamp_type).as_py()
-            except (pa.ArrowException, KeyError, ValueError) as error:
-                raise SchemaMismatch(
-                    f"Column {field.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as 'UTC' "
-                    "or 'Europe/Berlin', or an offset such as '+02:00'."
-                ) from error
-    return pa.schema([declared_type(field).field for field in columns])
-
-
 def _check_column(column: str, schema: pa.Schema | None, name: str, error_class: type[RayQueueError]) -> None:
     """Checks that the argument or setting `name` refers to a column of the schema."""
     if schema is None:
@@ -713,21 +716,31 @@ def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
     replicas = len(topic.partitions[0].replicas)
     if spec.replication_factor not in (-1, replicas):
         return f"replication factor {replicas}, not {spec.replication_factor}"
-    existing, requested = user_schema(topic), deserialize_schema(spec.schema) if spec.schema else None
-    if existing != requested or _extension_types(existing) != _extension_types(requested):
+    # A service that creates its topic at every start must keep working after the schema has changed.
+    requested = deserialize_schema(spec.schema) if spec.schema else None
+    versions = (topic.schema.at_version(version) for version in range(topic.schema.version, 0, -1))
+    matching = [
+        one for one in versions if requested is not None and _same_columns(field_tree(one).columns(), requested)
+    ]
+    if not matching and (topic.typed or requested is not None):
+        existing = field_tree(topic.schema).columns() if topic.typed else None
         return f"{_format_schema(existing)}, not {_format_schema(requested)}"
-    if topic.key_column != spec.key_column:
+    if spec.key_column not in {topic.key_column, *(one.key_column for one in matching)}:
         return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
     for name, value in spec.configs.items():
-        if topic.configs.get(name) != value:
+        if _current_setting(topic, name, value) != topic.configs.get(name):
             return f"{name}={topic.configs.get(name)}, not {value}"
     return ""
 
 
-def _extension_types(schema: pa.Schema | None) -> list[Any]:
-    """Returns what a comparison of opaque schemas ignores."""
-    nodes = (node for field in schema or () for node in ColumnType(field).walk())
-    return [(node.extension, node.tensor or node.metadata) for node in nodes]
+def _current_setting(topic: TopicInfo, name: str, value: str) -> str:
+    """Returns the value of a topic setting, with the current name of a column that it refers to."""
+    former_names = LogSchema(topic.schema).former_names if name == "partition.by" else None
+    return (former_names and former_names.current.get(value)) or value
+
+
+def _same_columns(left: pa.Schema, right: pa.Schema) -> bool:
+    return bool(left == right) and all(map(same_type, left, right))
 
 
 def _format_schema(schema: pa.Schema | None) -> str:

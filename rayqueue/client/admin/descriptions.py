@@ -8,9 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.values.decoding import resolve
+from rayqueue.client.admin.schema_changes import resolved_columns
 from rayqueue.format.column_types import ColumnType
-from rayqueue.format.schemas import data_fields, declared_type, deserialize_schema
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.groups import (
@@ -104,10 +103,11 @@ class TopicDescription:
         name: The name of the topic.
         topic_id: The topic's UUID as 32 hexadecimal digits. A recreated topic has a new id.
         partitions: The partitions, in order.
-        schema: The Arrow schema of a typed topic, or `None`.
+        schema: The current Arrow schema of a typed topic, or `None`.
         key_column: The key column of a typed topic, or `None`.
         configs: The effective value of every setting, as a string, by dotted name.
         overrides: The names of the settings that were set on this topic.
+        schema_version: The version of `schema`, which starts at 1, or `None` for an untyped topic.
     """
 
     name: str
@@ -117,6 +117,7 @@ class TopicDescription:
     key_column: str | None
     configs: dict[str, str]
     overrides: list[str]
+    schema_version: int | None = None
 
     @property
     def replication_factor(self) -> int:
@@ -151,6 +152,7 @@ class TopicDescription:
             "records": self.records,
             "size": self.size,
             "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
+            "schema_version": self.schema_version,
             "key_column": self.key_column,
             "configs": dict(self.configs),
             "overrides": list(self.overrides),
@@ -488,30 +490,17 @@ def _offset_line(offset: GroupOffset) -> str:
 # Construction from responses
 
 
-def user_schema(topic: TopicInfo) -> pa.Schema | None:
-    """Returns the columns of a typed topic with opaque extension types, or `None` for an untyped topic."""
-    if not topic.typed:
-        return None
-    return pa.schema([declared_type(field).field for field in data_fields(deserialize_schema(topic.schema))])
-
-
-def _resolved_schema(topic: TopicInfo) -> pa.Schema | None:
-    """Returns the columns with their extension types. The type of Python objects is safe without values."""
-    if (schema := user_schema(topic)) is None:
-        return None
-    return pa.schema([resolve(ColumnType(f), pickled_values=True, pickled_metadata=False).field for f in schema])
-
-
 def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
     """Combines a topic's metadata with the state of its logs."""
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id.hex(),
         partitions=[describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
-        schema=_resolved_schema(topic),
+        schema=resolved_columns(topic.schema) if topic.typed else None,
         key_column=topic.key_column or None,
         configs=dict(sorted(topic.configs.items())),
         overrides=sorted(topic.overrides),
+        schema_version=topic.schema.version if topic.typed else None,
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, repeat
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -25,30 +25,31 @@ from rayqueue.client.values.tables import CONVERSION_ERRORS, PartitionRows, Topi
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
-    ENTRY_FIELDS,
     ENTRY_SIZE,
+    LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
     SPARSE_BATCH,
+    IndexEntry,
     count_valid_entries,
+    parse_entries,
 )
 from rayqueue.format.batches import (
     check_crc,
-    decode,
     message_size,
     offsets_of,
     read_records,
     unpack_entries,
 )
 from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import key_bytes
+from rayqueue.format.projection import read_batches
 from rayqueue.format.small_batches import Records
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
-# The positions of fields in an index entry, as `ENTRY_FIELDS` unpacks it.
-_BASE_OFFSET, _LAST_OFFSET, _POSITION, _LEADER_EPOCH, _ATTRIBUTES = 0, 1, 2, 10, 13
-_last_offset = itemgetter(_LAST_OFFSET)
-# Batches are decoded together only if they agree in these attributes and in their leader epoch.
-_KIND_ATTRIBUTES = CONTROL_BATCH | LOG_APPEND_TIME | SPARSE_BATCH
+_last_offset = attrgetter("last_offset")
+# Batches are decoded together only if they agree in these attributes, their schema version and their leader epoch.
+_KIND_ATTRIBUTES = CONTROL_BATCH | LOG_APPEND_TIME | LAYOUT_ATTRIBUTES
 
 Deserializer = Callable[[bytes], Any]
 
@@ -98,19 +99,23 @@ class CompletedFetch:
             raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
         self._data = data
         self._entries = entries
-        self._fields = list(ENTRY_FIELDS.iter_unpack(entries))
+        self._fields = parse_entries(entries)
         self._check_crcs = check_crcs
         self._verified = [not check_crcs] * len(self._fields)
         self._decoded: DecodedBatches | None = None
-        self.base_offset: int = self._fields[0][_BASE_OFFSET]
-        self.next_offset: int = self._fields[-1][_LAST_OFFSET] + 1
+        self.base_offset: int = self._fields[0].base_offset
+        self.next_offset: int = self._fields[-1].last_offset + 1
         self.size = size
         self.stored_size = len(data)
         self.is_mapped = is_mapped
 
     def offset_after_batch(self, offset: int) -> int:
         """Returns the offset after the batch that contains `offset`."""
-        return self._fields[bisect_left(self._fields, offset, key=_last_offset)][_LAST_OFFSET] + 1
+        return self._fields[bisect_left(self._fields, offset, key=_last_offset)].last_offset + 1
+
+    def schema_version_at(self, offset: int) -> int:
+        """Returns the schema version of the batch that contains `offset`."""
+        return self._fields[bisect_left(self._fields, offset, key=_last_offset)].schema_version
 
     def verify_ahead(self) -> None:
         """Verifies the checksums from the first batch on, so that `decode` need not. Another thread may call this."""
@@ -122,7 +127,7 @@ class CompletedFetch:
         if not self._verified[index]:
             entry = self._fields[index]
             try:
-                check_crc(pa.py_buffer(self._data), entry[_POSITION] - self._fields[0][_POSITION], entry)
+                check_crc(pa.py_buffer(self._data), entry.position - self._fields[0].position, entry)
             except CorruptRecord as error:
                 return error
             self._verified[index] = True
@@ -134,7 +139,7 @@ class CompletedFetch:
         layout: TopicLayout,
         partition: int,
         max_bytes: int,
-        columns: tuple[str, ...] | None,
+        columns: tuple[str, ...],
         deserializers: Deserializers | None,
     ) -> DecodedBatches:
         """Decodes the batch that contains `offset`, and the following ones up to about `max_bytes`.
@@ -143,10 +148,10 @@ class CompletedFetch:
 
         Args:
             offset: An offset in this fetch.
-            layout: The topic's columns.
+            layout: The topic's columns. It must know the schema version of the batch that contains `offset`.
             partition: The partition number.
             max_bytes: The stored size at which to stop.
-            columns: The stored columns to decode, or None for all.
+            columns: The columns to read from the log, by their names in `layout`.
             deserializers: The deserializers if the caller wants messages, or None if it wants Arrow data.
 
         Raises:
@@ -156,37 +161,38 @@ class CompletedFetch:
         if (
             cached is not None
             and cached.base_offset <= offset < cached.next_offset
-            and (cached.columns, cached.deserializers) == (columns, deserializers)
+            and (cached.layout, cached.columns, cached.deserializers) == (layout, columns, deserializers)
         ):
             return cached
 
         fields = self._fields
         first = 0 if offset <= self.base_offset else bisect_left(fields, offset, key=_last_offset)
         entry, end = fields[first], first + 1
-        kind, limit = entry[_ATTRIBUTES] & _KIND_ATTRIBUTES, entry[_POSITION] + max_bytes
+        kind, limit = entry.attributes & _KIND_ATTRIBUTES, entry.position + max_bytes
         while (
             end < len(fields)
-            and fields[end][_POSITION] < limit
-            and fields[end][_ATTRIBUTES] & _KIND_ATTRIBUTES == kind
-            and fields[end][_LEADER_EPOCH] == entry[_LEADER_EPOCH]
+            and fields[end].position < limit
+            and fields[end].attributes & _KIND_ATTRIBUTES == kind
+            and fields[end].leader_epoch == entry.leader_epoch
+            and fields[end].schema_version == entry.schema_version
         ):
             end += 1
 
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
         if kind & CONTROL_BATCH:
-            decoded.next_offset = fields[end - 1][_LAST_OFFSET] + 1
-        elif not (deserializers and layout.has_default_schema and self._read_small_batches(decoded, first, end)):
+            decoded.next_offset = fields[end - 1].last_offset + 1
+        elif not (deserializers and not layout.typed and self._read_small_batches(decoded, first, end)):
             self._read_arrow_batches(decoded, first, end, sparse=bool(kind & SPARSE_BATCH))
         self._decoded = decoded
         return decoded
 
     def _read_small_batches(self, decoded: DecodedBatches, first: int, end: int) -> bool:
         """Copies the records out of small batches, which is faster than Arrow. Returns whether there were any."""
-        origin = self._fields[0][_POSITION]
+        origin = self._fields[0].position
         parts: list[Records] = []
         for entry in self._fields[first:end]:
             try:
-                records = read_records(self._data, entry[_POSITION] - origin, entry, self._check_crcs)
+                records = read_records(self._data, entry.position - origin, entry, self._check_crcs)
             except CorruptRecord:
                 if not parts:
                     raise
@@ -194,7 +200,7 @@ class CompletedFetch:
             if records is None:
                 break
             parts.append(records)
-            decoded.next_offset = entry[_LAST_OFFSET] + 1
+            decoded.next_offset = entry.last_offset + 1
         if not parts:
             return False
         decoded.offsets = range(decoded.base_offset, decoded.next_offset)
@@ -205,18 +211,18 @@ class CompletedFetch:
         return True
 
     def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
-        columns = decoded.columns
-        if sparse and columns is not None:
-            columns = (*columns, decoded.layout.metadata_columns.offset)
-        origin, entries = self._fields[0][_POSITION], unpack_entries(self._entries)
+        layout = decoded.layout
+        origin, entries = self._fields[0].position, unpack_entries(self._entries)
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
-            data = pa.py_buffer(self._data)[self._fields[start][_POSITION] - origin :]
+            data = pa.py_buffer(self._data)[self._fields[start].position - origin :]
             if self.is_mapped and decoded.deserializers is not None:
                 # An idle application still holds its last message, which must not keep a deleted segment on the disk.
-                size = self._fields[stop][_POSITION] - self._fields[start][_POSITION] if stop < len(entries) else None
+                size = self._fields[stop].position - self._fields[start].position if stop < len(entries) else None
                 data = _copy(memoryview(data)[:size])
-            return decode(data, entries[start:stop], decoded.layout.log_schema, columns, check_crc=False)
+            return read_batches(
+                data, entries[start:stop], layout.schemas, layout.schema, decoded.columns, check_crc=False
+            )
 
         # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
         for index in reversed(range(first, end)):
@@ -232,8 +238,8 @@ class CompletedFetch:
                 raise
             batches = read(first, end)
         fields = self._fields[first:end]
-        decoded.next_offset = fields[-1][_LAST_OFFSET] + 1
-        decoded.size = sum(message_size(self._data, entry[_POSITION] - origin, entry) for entry in fields)
+        decoded.next_offset = fields[-1].last_offset + 1
+        decoded.size = sum(message_size(self._data, entry.position - origin, entry) for entry in fields)
         if sparse:
             decoded.offsets = np.concatenate([offsets_of(batch) for batch in batches])
             decoded.batches = [batch.select(range(batch.num_columns - 1)) for batch in batches if batch.num_rows]
@@ -274,17 +280,17 @@ class DecodedBatches:
         self,
         layout: TopicLayout,
         partition: int,
-        first_entry: Sequence[int],
-        columns: tuple[str, ...] | None,
+        first_entry: IndexEntry,
+        columns: tuple[str, ...],
         deserializers: Deserializers | None,
     ) -> None:
         self.layout = layout
         self.partition = partition
         self.columns = columns
         self.deserializers = deserializers
-        self.base_offset = self.next_offset = first_entry[_BASE_OFFSET]
-        self.leader_epoch = first_entry[_LEADER_EPOCH]
-        is_append_time = first_entry[_ATTRIBUTES] & LOG_APPEND_TIME
+        self.base_offset = self.next_offset = first_entry.base_offset
+        self.leader_epoch = first_entry.leader_epoch
+        is_append_time = first_entry.attributes & LOG_APPEND_TIME
         self.timestamp_type = TIMESTAMP_LOG_APPEND_TIME if is_append_time else TIMESTAMP_CREATE_TIME
         self.offsets: Any = range(0)
         self.batches: list[pa.RecordBatch] = []
@@ -308,7 +314,7 @@ class DecodedBatches:
 
     @cached_property
     def raw_keys(self) -> list[Any]:
-        return self._column("key")
+        return self._column(self.layout.metadata_columns.key)
 
     @cached_property
     def raw_values(self) -> list[Any]:
@@ -316,7 +322,23 @@ class DecodedBatches:
 
     @cached_property
     def raw_headers(self) -> list[Any]:
-        return [None] * len(self.offsets) if self.layout.typed else self._column("headers")
+        return self._column(self.layout.metadata_columns.headers)
+
+    @cached_property
+    def rescued_values(self) -> list[bytes | None]:
+        return (
+            self._column(self.layout.metadata_columns.rescued_value)
+            if self.layout.typed
+            else [None] * len(self.offsets)
+        )
+
+    @cached_property
+    def rescued_errors(self) -> list[str | None]:
+        return (
+            self._column(self.layout.metadata_columns.rescued_error)
+            if self.layout.typed
+            else [None] * len(self.offsets)
+        )
 
     @cached_property
     def timestamps(self) -> Sequence[int]:
@@ -325,20 +347,30 @@ class DecodedBatches:
 
     @cached_property
     def keys(self) -> Any:
-        """The deserialized keys, or the key column of a typed topic."""
+        """The deserialized keys, or the values of the key column."""
         layout = self.layout
-        if layout.typed:
-            if not layout.key_column:
-                return [None] * len(self.offsets)
-            kind = layout.types[layout.key_column]
-            return [key for batch in self.batches for key in to_python(batch.column(layout.key_column), kind)]
-        return self._deserialized(self.raw_keys, "key")
+        if not layout.key_column:
+            return self._deserialized(self.raw_keys, "key")
+        kind = layout.types[layout.key_column]
+        keys = [key for batch in self.batches for key in to_python(batch.column(layout.key_column), kind)]
+        if any(self.rescued_errors):  # The key of a rescued record can differ from its key column.
+            stored = chain.from_iterable(
+                key_bytes(batch.column(layout.key_column)).to_pylist() for batch in self.batches
+            )
+            keys = [key if raw == own else raw for key, raw, own in zip(keys, self.raw_keys, stored, strict=True)]
+        return keys
 
     @cached_property
     def values(self) -> Any:
-        """The deserialized values, or a dict for each row of a typed topic."""
+        """The deserialized values. For a typed topic, they are dicts, and None for tombstones."""
         if not self.layout.typed:
             return self._deserialized(self.raw_values, "value")
+        rows = self._rows()
+        for row in np.flatnonzero(np.concatenate(list(map(self.layout.schema.tombstones, self.batches)))).tolist():
+            rows[row] = None
+        return rows
+
+    def _rows(self) -> Any:
         table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
         types = self.layout.types
         # Python objects are unpickled only when their message is accessed.

@@ -52,7 +52,7 @@ from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
 from rayqueue.client.network.scheduler import Future, Operation
-from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, select_fields, to_dataframe
+from rayqueue.client.values.tables import to_dataframe, untyped_table_schema
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     ClientClosed,
@@ -597,7 +597,7 @@ class ConsumerCore:
         """Returns a table without rows, in the schema of the first assigned topic. Any thread may call it."""
         for state in list(self.subscriptions.assignment.values())[:1]:
             return pa.Table.from_batches([], state.layout.project(columns).schema)
-        return pa.Table.from_batches([], select_fields(DEFAULT_TABLE_SCHEMA, columns, "An untyped topic"))
+        return pa.Table.from_batches([], untyped_table_schema(columns))
 
     # Iterations that end
 

@@ -41,6 +41,7 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     ProtocolError,
     RayQueueError,
+    SchemaMismatch,
     StorageError,
     UnknownTopicOrPartition,
     from_code,
@@ -173,6 +174,8 @@ class Fetcher:
         self._subscription_ids = itertools.count(PING + 1)
         self._changed: dict[TopicPartitionState, None] = {}
         self._awaiting_metadata: dict[TopicPartitionState, None] = {}
+        # The partitions whose next batch has a schema version that the metadata lacks.
+        self._awaiting_schema: dict[TopicPartitionState, None] = {}
         self._update_scheduled = False
         self._checks_started = False
         self._remote: set[Endpoint] = set()  # These have a local address, but their files are not accessible.
@@ -431,6 +434,7 @@ class Fetcher:
 
     def _on_metadata(self) -> None:
         """Moves partitions whose replica has changed. A frozen replica does not report that it was replaced."""
+        self._subscriptions.update_schemas(self._metadata.topics)
         self._retry_waiting()
         for state in self._subscriptions.assignment.values():
             info = self._metadata.partition(state.topic, state.topic_id, state.partition)
@@ -447,6 +451,11 @@ class Fetcher:
         waiting, self._awaiting_metadata = self._awaiting_metadata, {}
         for state in waiting:
             self._mark_changed(state)
+        waiting, self._awaiting_schema = self._awaiting_schema, {}
+        for state in waiting:
+            if self._subscriptions.is_assigned(state):
+                self.ready[state] = None
+                self._on_change()
 
     def _check_periodically(self) -> None:
         """Detects frozen replicas, and releases memory and files that an idle consumer would otherwise keep."""
@@ -820,10 +829,20 @@ class Fetcher:
                     reads.records += fetch.next_offset - position
                     reads.size += fetch.stored_size
 
-            stored = state.layout.project(columns).stored if as_table else None
+            layout = state.layout
+            if layout.typed and fetch.schema_version_at(position) > layout.schemas.latest:
+                del ready[state]
+                self._awaiting_schema[state] = None
+                self._scheduler.call_soon(self._metadata.request_update)
+                continue
+            try:
+                stored = layout.project(columns).stored if as_table else layout.message_columns
+            except SchemaMismatch:
+                self._scheduler.call_soon(self._metadata.request_update)  # The column may have just been added.
+                raise
             deserializers = None if as_table else self._deserializers
             try:
-                decoded = fetch.decode(position, state.layout, state.partition, max_bytes, stored, deserializers)
+                decoded = fetch.decode(position, layout, state.partition, max_bytes, stored, deserializers)
             except CorruptRecord as error:
                 self._on_corrupt_batch(state, error, fetch.offset_after_batch(position))
                 continue

@@ -21,10 +21,10 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     A message keeps its whole batch in memory. A pickled message contains only its own record.
 
     Attributes:
-        key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a typed topic, the value of the key
-            column.
+        key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a topic with a key column, the value
+            of that column.
         value: The value as `bytes` or `None`, or the result of `value.deserializer`. For a typed topic, a dict from
-            column name to value, in which a tensor is a NumPy array.
+            column name to value, in which a tensor is a NumPy array. The value of a tombstone is `None`.
     """
 
     # This is a msgspec struct, so that C code can create millions per second. A message with bytes cannot be part of a
@@ -63,6 +63,19 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     def headers(self) -> list[tuple[str, bytes | None]]:
         """The headers as `(name, value)` pairs, in the order in which they were produced."""
         return self._batches.raw_headers[self._row] or []
+
+    @property
+    def rescued_value(self) -> bytes | None:
+        """The bytes that a Kafka client sent, if they do not fit the schema of a lenient topic. Otherwise `None`.
+
+        `value` then has only the fields that fit.
+        """
+        return self._batches.rescued_values[self._row]  # type: ignore[no-any-return]
+
+    @property
+    def rescued_error(self) -> str | None:
+        """The reason why the record does not fit the schema of a lenient topic, or `None` if it does."""
+        return self._batches.rescued_errors[self._row]  # type: ignore[no-any-return]
 
     @property
     def leader_epoch(self) -> int:
@@ -131,6 +144,8 @@ def _content(message: Message) -> tuple[Any, ...]:
         message.value,
         message.headers,
         message.leader_epoch,
+        message.rescued_value,
+        message.rescued_error,
     )
 
 
@@ -153,7 +168,7 @@ def topic_id_of(message: Message) -> bytes:
 
 
 def _restore(topic_id: bytes, *content: Any) -> Message:
-    topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch = content
+    topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *rescued = content
     single_record = SimpleNamespace(
         layout=SimpleNamespace(topic=topic, topic_id=topic_id),
         partition=partition,
@@ -162,5 +177,7 @@ def _restore(topic_id: bytes, *content: Any) -> Message:
         timestamp_type=timestamp_type,
         raw_headers=[headers],
         leader_epoch=leader_epoch,
+        rescued_values=rescued[:1],
+        rescued_errors=rescued[1:],
     )
     return Message(single_record, 0, key, value)

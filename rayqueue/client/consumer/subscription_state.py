@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -176,7 +176,8 @@ class SubscriptionState:
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
-        create_layout: Returns the columns of a topic. The console replaces it to read only storage types.
+        create_layout: Returns the columns of a topic. The console replaces it to read only storage types, and
+            a reader of a fixed range replaces it to keep its schema version.
     """
 
     def __init__(self, allow_pickle: bool = False) -> None:
@@ -194,6 +195,16 @@ class SubscriptionState:
             layout = self._layouts[topic.name] = self.create_layout(topic)
         state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
         return state
+
+    def update_schemas(self, topics: Mapping[str, TopicInfo]) -> None:
+        """Gives the assigned partitions new layouts if the metadata has a newer version of their topic's schema."""
+        for name, layout in list(self._layouts.items()):
+            topic = topics.get(name)
+            if topic is not None and topic.topic_id == layout.topic_id and topic.schema.version > layout.schemas.latest:
+                self._layouts[name] = self.create_layout(topic)
+                for state in self.assignment.values():
+                    if state.layout is layout:
+                        state.layout = self._layouts[name]
 
     def remove(self, states: Iterable[TopicPartitionState]) -> None:
         for state in states:

@@ -27,8 +27,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import repeat
-from operator import floordiv
+from itertools import groupby, repeat
+from operator import attrgetter, floordiv
 from random import Random
 from typing import Any, Protocol
 
@@ -50,9 +50,18 @@ from rayqueue.client.values.serialization import (
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.batch_header import COMPRESSION_CODES
+from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_KEYS, BatchLayout
+from rayqueue.format.column_types import boolean_array
 from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.schemas import HEADERS_TYPE, binary_array, deserialize_schema, nulls, timestamp_array
+from rayqueue.format.log_schema import LogSchema, SchemaHistory, timestamp_position
+from rayqueue.format.projection import projection
+from rayqueue.format.schemas import (
+    DEFAULT_SCHEMA,
+    HEADERS_TYPE,
+    binary_array,
+    nulls,
+    timestamp_array,
+)
 from rayqueue.format.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.controller import Endpoint, TopicInfo
@@ -76,6 +85,8 @@ MAX_TOPIC_BATCH_BYTES = 4 << 20
 MIN_RESERVATION_BYTES = 16 * 1024
 # Above this number of records, NumPy hashes keys faster than Python does.
 MAX_KEYS_HASHED_IN_PYTHON = 64
+
+_validator_of, _is_tombstone = attrgetter("validator"), attrgetter("is_tombstone")
 
 
 class RecordOptions(msgspec.Struct, gc=False):
@@ -111,7 +122,10 @@ class ProducerTopic:
         random: Chooses the partition at which round robin starts.
 
     Attributes:
-        partition_column: The column whose hash determines the partition, or None.
+        schemas: The versions of the topic's schema that the producer knows.
+        row_validator: Validates single rows against the current version.
+        partition_column: The current name of the column whose hash determines the partition, or None if the record
+            key determines it.
         partition_function: The producer's own partitioner, or None.
         accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
         max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
@@ -125,10 +139,8 @@ class ProducerTopic:
 
     def __init__(self, info: TopicInfo, config: ProducerConfig, random: Random | None = None) -> None:
         self.name = info.name
-        self.schema: pa.Schema = deserialize_schema(info.schema)
+        self.schemas = SchemaHistory(info.schema)
         self.typed = info.typed
-        self.key_column = info.key_column or None
-        self.row_validator = RowValidator(self.schema, info.name)
         self.partitioner = Partitioner(random.getrandbits(31) if random else 0)
         self.partition_function = config.partitioner if callable(config.partitioner) else None
         converts = self.typed or self.partition_function or config.key_serializer or config.value_serializer
@@ -139,18 +151,30 @@ class ProducerTopic:
         self.last_seen = -1.0
         self.error: RayQueueError | None = None
         self.config = config
+        self._adopt_schema()
+        self.update(info)
+
+    def _adopt_schema(self) -> None:
+        schema, config = self.schemas.current, self.config
+        self.row_validator = RowValidator(schema, self.name)
         self._converter = TableConverter(
-            self.schema,
-            info.name,
-            typed=info.typed,
+            schema,
+            self.name,
             key_serializer=make_serializer(config.key_serializer, "key"),
             value_serializer=make_serializer(config.value_serializer, "value"),
         )
-        self.update(info)
+
+    @property
+    def schema(self) -> LogSchema:
+        """The version against which new records are validated."""
+        return self._converter.schema
 
     def update(self, info: TopicInfo) -> None:
-        """Applies the settings and partitions in new metadata, which must have the same schema."""
+        """Applies new metadata of the topic. Records that were already accepted keep their schema version."""
         config, settings = self.config, info.configs
+        self.schemas.update(info.schema)
+        if self.schema.version != self.schemas.latest:
+            self._adopt_schema()
         self.partition_count = len(info.partitions)
         self.max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
         self.max_record_size = min(self.max_message_bytes, config.buffer_memory)
@@ -162,26 +186,69 @@ class ProducerTopic:
         with_leader = [partition.partition for partition in info.partitions if partition.leader_endpoint]
         self.partitioner.configure(strategy, self.partition_count, with_leader)
         partition_by = settings.get("partition.by") if config.partitioner is None else None
-        self.partition_column = (partition_by or self.key_column) if self.typed else "key"
+        self.partition_column = partition_by or info.key_column or None
+        self._partition_field = next(
+            (one.id for one in self.schema.root.children if one.name == self.partition_column), None
+        )
+        self._needs_tombstone_partition = "compact" in settings.get("cleanup.policy", "") and self.partition_column not in (
+            None,
+            info.key_column,
+        )
         self.info = info
 
     def convert_table(self, data: Any, key_column: str | None = None) -> pa.RecordBatch:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
-        if self.typed and key_column is not None and key_column != self.key_column:
+        if self.typed and key_column is not None and key_column != self.schema.key_column:
             raise SchemaMismatch(
-                f"The key column of typed topic {self.name!r} is {self.key_column!r}, not {key_column!r}. Omit "
-                "key_column."
+                f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
+                f"{key_column!r}. Omit key_column."
             )
         table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column)
         check_row_sizes(table, self.max_message_bytes, self.name)
         return table
 
+    def partition_column_in(self, schema: LogSchema) -> str | None:
+        """Returns the name that `partition_column` has in a version of the schema, or None if it has none."""
+        return next((column.name for column in schema.root.children if column.id == self._partition_field), None)
+
+    def check_tombstone_is_routable(self) -> None:
+        """Rejects a tombstone without a partition if its key does not determine where the key's records are."""
+        if self._needs_tombstone_partition:
+            raise SchemaMismatch(
+                f"Topic {self.name!r} is partitioned by {self.partition_column!r}, which a tombstone does not have. "
+                "Pass the partition of the records that it deletes."
+            )
+
     def keys_of(self, table: pa.RecordBatch) -> pa.Array | None:
         """Returns the column whose hash determines the partitions, or None if no row has a key."""
-        if self.partition_column is None:
-            return None
-        keys = table.column(self.partition_column)
-        return keys if keys.null_count < table.num_rows else None
+        schema = self.schemas.version_of(table)
+        name = schema.names.key if self.partition_column is None else self.partition_column_in(schema)
+        if name == schema.key_column and schema.attributes_of(table) & HAS_KEYS:
+            return schema.record_keys(table)
+        index = -1 if name is None else table.schema.get_field_index(name)
+        return table.column(index) if index >= 0 and table.column(index).null_count < table.num_rows else None
+
+    def layout_of(self, table: pa.RecordBatch) -> BatchLayout:
+        """Returns the layout of a batch that `convert_table` or `build_table` has returned."""
+        schema = self.schemas.version_of(table)
+        return BatchLayout(schema.version, schema.attributes_of(table))
+
+    def build_table(self, values: list[Any], keys: pa.Array, headers: pa.Array, timestamps: pa.Array) -> pa.RecordBatch:
+        """Returns single records as one batch. If the schema has changed between them, it has the latest version."""
+        if not self.typed:
+            return pa.RecordBatch.from_arrays([keys, binary_array(values), headers, timestamps], schema=DEFAULT_SCHEMA)
+        runs = [(validator, [value.row for value in run]) for validator, run in groupby(values, _validator_of)]
+        schema = max((validator.schema for validator, _ in runs), key=lambda schema: schema.version)
+        parts = []
+        for validator, rows in runs:
+            columns = validator.to_columns(rows)
+            if validator.schema is not schema:
+                old = pa.RecordBatch.from_arrays(columns, list(validator.schema.declared))
+                columns = projection(validator.schema, 0, schema, tuple(schema.declared)).apply(old).columns
+            parts.append(columns)
+        columns = parts[0] if len(parts) == 1 else [pa.concat_arrays(arrays) for arrays in zip(*parts, strict=True)]
+        tombstones = boolean_array(np.fromiter(map(_is_tombstone, values), np.bool_, len(values)))
+        return schema.build_batch(columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
 
     def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
         """Returns the error for a partition that the topic does not have."""
@@ -200,6 +267,7 @@ class BatchSlice(msgspec.Struct, eq=False):
         data: The records as a list of fields, as an Arrow batch, or already encoded. It is None after the outcome.
         size: The share of `buffer.memory`, in bytes.
         max_joined_size: The size up to which later slices may join this one, in bytes.
+        layout: The layout of the records. Only slices with the same layout are joined.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
     """
@@ -210,6 +278,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     data: Any
     size: int
     max_joined_size: int = 0
+    layout: BatchLayout = BatchLayout()
     base_offset: int = -1
     append_time: int = -1
     error: RayQueueError | None = None
@@ -222,7 +291,7 @@ class TopicBatch:
 
     Args:
         topic: The topic.
-        source: The fields of the first record, which makes this an open batch, or a table with the topic's log schema.
+        source: The fields of the first record, which makes this an open batch, or a result of `convert_table`.
         size: The size of the source, in bytes.
         context: The `futures.FutureContext` of the producer.
         destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
@@ -329,20 +398,15 @@ class TopicBatch:
     def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
         """Returns the records as a table, and the partitions that the caller chose."""
         topic, fields, count = self.topic, self.source, self.count
-        values = fields[VALUE::FIELD_COUNT]
-        if topic.typed:
-            columns = topic.row_validator.to_columns(values)
-        else:
-            keys = fields[KEY::FIELD_COUNT]
-            headers = [options and options.headers for options in self.options or ()]
-            columns = [
-                nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
-                binary_array(values),
-                nulls(count, HEADERS_TYPE) if headers.count(None) == len(headers) else pa.array(headers, HEADERS_TYPE),
-            ]
+        keys = fields[KEY::FIELD_COUNT]
+        headers = [options and options.headers for options in self.options or ()]
         self.timestamps = times = np.fromiter(self.timestamps, np.int64, count)
-        columns.append(timestamp_array(times // NS_PER_MS))
-        table = pa.RecordBatch.from_arrays(columns, schema=topic.schema)
+        table = topic.build_table(
+            fields[VALUE::FIELD_COUNT],
+            nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
+            nulls(count, HEADERS_TYPE) if headers.count(None) == len(headers) else pa.array(headers, HEADERS_TYPE),
+            timestamp_array(times // NS_PER_MS),
+        )
         chosen = [None if options is None else options.partition for options in self.options or ()]
         if chosen.count(None) == len(chosen):
             return table, None
@@ -359,7 +423,7 @@ class TopicBatch:
             assigned = topic.partitioner.assign(count, topic.keys_of(table), destination)
         # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
-        slices = []
+        slices, layout = [], topic.layout_of(table)
         rows_done = size_done = 0
         for partition, rows in assigned:
             start = 0
@@ -368,9 +432,9 @@ class TopicBatch:
                 rows_done += data.num_rows
                 size = self.size * rows_done // count - size_done
                 size_done += size
-                piece = BatchSlice(self, partition, rows[start:end], data, size, max_joined_size)
+                piece = BatchSlice(self, partition, rows[start:end], data, size, max_joined_size, layout)
                 if topic.codec != "none" and 2 * size > max_joined_size:
-                    piece.data = _encode_table([], data, topic.codec)
+                    piece.data = _encode_table([], data, layout, topic.codec)
                 slices.append(piece)
                 start = end
         return slices
@@ -421,14 +485,15 @@ def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
 
 
 def _encode_table(
-    slices: list[BatchSlice], table: pa.RecordBatch, codec: str, memory: ClientMemory | None = None
+    slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str, memory: ClientMemory | None = None
 ) -> ProducerBatch:
     message, crc = encode_batch(table, codec, memory)
-    column = table.column(table.num_columns - 1)
+    column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
+    batch.attributes, batch.schema_version = COMPRESSION_CODES[codec] | layout.attributes, layout.schema_version
     if codec != "none":
-        batch.attributes, batch.decompressed_size = COMPRESSION_CODES[codec], declared_decompressed_size(message)
+        batch.decompressed_size = declared_decompressed_size(message)
     return batch
 
 
@@ -473,6 +538,7 @@ class PartitionQueue:
             if slices and (
                 type(piece.data) is not kind
                 or kind is ProducerBatch
+                or piece.layout != first.layout
                 or size > first.max_joined_size
                 or (kind is list and count > WRITE_RECORDS_MAX)
             ):
@@ -493,7 +559,7 @@ class PartitionQueue:
             batch = ProducerBatch(slices, count, message, crc, min(times), max(times))
         else:
             table = data if len(slices) == 1 else pa.concat_batches([piece.data for piece in slices])
-            batch = _encode_table(slices, table, self.topic.codec, memory)
+            batch = _encode_table(slices, table, first.layout, self.topic.codec, memory)
         for _ in slices:
             queue.popleft()
         return batch

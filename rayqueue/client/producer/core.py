@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from functools import partial
@@ -57,6 +57,7 @@ from rayqueue.errors import (
     SerializationError,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.batch_header import HAS_TOMBSTONES
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -64,6 +65,9 @@ log = logging.getLogger("rayqueue.producer")
 CALLBACK_GRACE_S = 0.5
 
 # These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
+# The longest time that a call waits to learn whether the schema that has rejected its data is outdated.
+SCHEMA_CHECK_S = 2.0
+
 _REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
 
 
@@ -134,30 +138,42 @@ class ProducerCore:
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
     ) -> tuple[Record, int]:
-        """Validates and serializes the arguments of `Producer.produce`, and returns the record and its size."""
+        """Validates and serializes the arguments of `Producer.produce`, and returns the record and its size.
+
+        Raises:
+            WouldBlock: The value does not match the schema, which may be outdated.
+        """
+        given, validator = value, topic.row_validator
         try:
+            size = RECORD_OVERHEAD
             if topic.typed:
-                value, key, size = self._validate_row(topic, value, key, headers)
+                column_key, key = (key, None) if validator.schema.key_column else (None, key)
+                value, value_size = validator.validate_record(value, column_key)
+                size += value_size
+                if value.is_tombstone and partition is None:
+                    topic.check_tombstone_is_routable()
             else:
                 if self._serialize_value is not None:
                     value = self._serialize_value(value)
                 elif type(value) is not bytes:
                     value = to_bytes(value, "value")
-                if key is not None and self._serialize_key is not None:
-                    key = self._serialize_key(key)
-                elif key is not None:
-                    key = to_bytes(key, "key")
-                size = RECORD_OVERHEAD + len(value or b"") + len(key or b"")
-                if headers is not None:
-                    headers = header_pairs(headers)
-                    size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
+                size += len(value or b"")
+            if key is not None:
+                key = to_bytes(key, "key") if self._serialize_key is None else self._serialize_key(key)
+                size += len(key or b"")
+            if headers is not None:
+                headers = header_pairs(headers)
+                size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
             if size > topic.max_record_size:
                 raise self._too_large(topic, size)
-        except _REJECTIONS:
-            self._scheduler.call_soon(self._metadata.request_update)
+        except _REJECTIONS as error:
+            self._check_for_newer_metadata(topic, validator.schema.version, given, error)
             raise
         if topic.partition_function is not None and partition is None:
-            partition = _call_partitioner(topic, key)
+            if topic.partition_column is None:
+                partition = _call_partitioner(topic, key)
+            else:
+                partition = _call_partitioner(topic, value.row.get(topic.partition_column_in(validator.schema)))
         if on_delivery is not None:
             self._prepare_callback(on_delivery)
         # The added microsecond avoids Python's shared objects for small integers. See `TopicBatch.find`.
@@ -172,22 +188,26 @@ class ProducerCore:
         if not self.context.callbacks.started and self.sender.error is None:
             self.context.callbacks.start()
 
-    @staticmethod
-    def _validate_row(topic: ProducerTopic, row: Any, key: Any, headers: Any) -> tuple[dict[str, Any], Any, int]:
-        """Returns a copy of a typed topic's row, the value that determines its partition, and its size."""
-        copy, size = topic.row_validator.validate(row)
-        if headers is not None:
-            raise SchemaMismatch(
-                f"Topic {topic.name!r} is typed and does not support headers. Store them in a column instead."
-            )
-        if key is not None and key != row.get(topic.key_column):
-            source = f"its key is the column {topic.key_column!r}" if topic.key_column else "it has no key column"
-            raise SchemaMismatch(f"Topic {topic.name!r} is typed and {source}. Omit the key argument.")
-        return (
-            copy,
-            None if topic.partition_column is None else copy.get(topic.partition_column),
-            RECORD_OVERHEAD + size,
-        )
+    def _check_for_newer_metadata(self, topic: ProducerTopic, version: int, data: Any, error: RayQueueError) -> None:
+        """Refreshes the metadata after data was rejected, because the topic's schema or limits may have changed.
+
+        Raises:
+            WouldBlock: The caller should wait for the schema, and convert the data again if there is a newer version.
+        """
+        if topic.typed and isinstance(error, SchemaMismatch) and _can_be_read_again(data):
+            raise WouldBlock(partial(self._wait_for_newer_schema, topic, version, error))
+        self._scheduler.call_soon(self._metadata.request_update)
+
+    async def _wait_for_newer_schema(
+        self, topic: ProducerTopic, version: int, error: RayQueueError, timeout: float | None
+    ) -> None:
+        """Returns if the topic has a version after `version`, and raises `error` otherwise."""
+        if topic.schema.version == version and self.topics.get(topic.name) is topic:
+            lookup = self._look_up(topic.name)
+            if lookup.last_error is None:  # During an outage, invalid data is rejected without waiting.
+                await self._scheduler.wait(lookup, min(SCHEMA_CHECK_S, math.inf if timeout is None else timeout))
+        if topic.schema.version == version:
+            raise error
 
     def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
         if size > topic.max_message_bytes:
@@ -255,14 +275,21 @@ class ProducerCore:
     def prepare_table(
         self, topic: ProducerTopic, data: Any, key_column: str | None, partition: int | None
     ) -> list[TopicBatch]:
-        """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends."""
+        """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends.
+
+        Raises:
+            WouldBlock: The data does not match the schema, which may be outdated.
+        """
+        version = topic.schema.version
         try:
             table = topic.convert_table(data, key_column)
-        except _REJECTIONS:
-            self._scheduler.call_soon(self._metadata.request_update)
+        except _REJECTIONS as error:
+            self._check_for_newer_metadata(topic, version, data, error)
             raise
         if partition is not None or not table.num_rows:
             return self.split_table(topic, table, partition)
+        if topic.typed and topic.layout_of(table).attributes & HAS_TOMBSTONES:
+            topic.check_tombstone_is_routable()
         keys = topic.keys_of(table)
         if topic.partition_function is None:
             by_key = keys is not None and topic.partitioner.uses_keys
@@ -282,7 +309,7 @@ class ProducerCore:
 
         Args:
             topic: The topic.
-            table: Rows with the topic's log schema.
+            table: A result of `ProducerTopic.convert_table`.
             destination: The partition of all rows, the partition of each row, or None to use the keys.
         """
         memory = self._config.buffer_memory
@@ -320,16 +347,21 @@ class ProducerCore:
             raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
         return topic, partition
 
+    def _look_up(self, name: str) -> Task[None]:
+        """Returns the running request for the metadata of a topic, and starts it if there is none."""
+        lookup = self._topic_lookups.get(name)
+        if lookup is None:
+            operation = self.sender.refresh_topic(name) if name in self.topics else self.sender.add_topic(name)
+            lookup = self._topic_lookups[name] = self._scheduler.start(operation)
+            lookup.add_done_callback(partial(self._topic_lookups.pop, name))
+        return lookup
+
     async def _wait_for_metadata(self, name: str, partition: int, timeout: float | None) -> None:
         """Waits for a lookup that all callers share. It outlives them, so a retry with `max.block.ms=0` can succeed."""
         topic = self.topics.get(name)
         if topic is not None and partition < topic.partition_count:
             return
-        lookup = self._topic_lookups.get(name)
-        if lookup is None:
-            operation = self.sender.add_topic(name) if topic is None else self.sender.refresh_topic(name)
-            lookup = self._topic_lookups[name] = self._scheduler.start(operation)
-            lookup.add_done_callback(partial(self._topic_lookups.pop, name))
+        lookup = self._look_up(name)
         if not await self._scheduler.wait(lookup, timeout):
             cause = lookup.last_error or BrokerNotAvailable("Run `rayqueue status` to check the cluster.")
             raise type(cause)(
@@ -422,6 +454,20 @@ class ProducerCore:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
         task = self._scheduler.start(self._scheduler.wait(Future(), None))
         task.add_done_callback(self._abort)
+
+
+def _can_be_read_again(data: Any) -> bool:
+    """Returns whether a second conversion finds the same data. The first one may have consumed a stream."""
+    remaining, seen = [data], set()
+    while remaining:
+        value = remaining.pop()
+        if isinstance(value, (Mapping, list, tuple)):
+            if id(value) not in seen:
+                seen.add(id(value))
+                remaining += value.values() if isinstance(value, Mapping) else value
+        elif isinstance(value, Iterator) or (hasattr(value, "__arrow_c_stream__") and not hasattr(value, "__len__")):
+            return False
+    return True
 
 
 def _call_partitioner(topic: ProducerTopic, key: Any) -> int:

@@ -45,7 +45,7 @@ class ProducerBatch(msgspec.Struct, eq=False):
     Attributes:
         slices: The `accumulator.BatchSlice` objects whose records the batch contains, in order.
         message: The Arrow IPC message.
-        attributes: The compression bits of the batch header.
+        attributes: The bits of the batch header for the compression and the optional columns.
         decompressed_size: The size of a compressed message after decompression in bytes, or 0.
         number: The position among all batches of the partition.
         sequence: The sequence number of the first record, or `NO_SEQUENCE`.
@@ -61,6 +61,7 @@ class ProducerBatch(msgspec.Struct, eq=False):
     min_timestamp: int
     max_timestamp: int
     attributes: int = 0
+    schema_version: int = 0
     decompressed_size: int = 0
     number: int = -1
     sequence: int = NO_SEQUENCE

@@ -192,7 +192,7 @@ class Sender:
         compatible = (
             info is not None
             and self._identity is None
-            and (info.schema, info.typed, info.key_column) == (old.schema, old.typed, old.key_column)
+            and info.schema == old.schema
             and (topic.partition_function is None or len(info.partitions) == len(old.partitions))
         )
         if not compatible:
@@ -482,6 +482,7 @@ class Sender:
                 batch.max_timestamp,
                 batch.attributes,
                 batch.crc,
+                batch.schema_version,
             )
             headers.append(header)
             batch.open_attempts += 1
@@ -547,6 +548,8 @@ class Sender:
                 accumulator.complete(batch.slices, result.base_offset, result.timestamp, None)
                 queue.sequence.acknowledge(batch)
                 queue.failures, queue.last_error = 0, None
+                if result.schema_version > queue.topic.schemas.latest:
+                    self._metadata.request_update()  # The leader converts each batch until the producer has caught up.
                 if request.sent_at > queue.topic.last_seen:
                     queue.topic.last_seen = request.sent_at
             if queue.slices or queue.sequence.batches:

@@ -16,6 +16,7 @@ import math
 import pickle
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
@@ -25,6 +26,7 @@ from itertools import groupby
 from numbers import Number
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -32,7 +34,6 @@ import pyarrow.compute as pc
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.values.decoding import to_declared, to_python, to_storage
 from rayqueue.client.values.serialization import Serializer, check_timestamp, timestamp_ms
-from rayqueue.client.values.tables import MetadataColumns
 from rayqueue.client.values.tensors import (
     copy_items,
     items_from_numpy,
@@ -43,6 +44,7 @@ from rayqueue.client.values.tensors import (
     split_tensors,
 )
 from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import (
     UUID,
     ColumnType,
@@ -53,10 +55,11 @@ from rayqueue.format.column_types import (
     with_children,
     with_fields,
 )
+from rayqueue.format.former_names import ConflictingNames
+from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
     TIMESTAMP_TYPE,
-    data_fields,
     declared_type,
     leaf_types,
     nulls,
@@ -357,21 +360,38 @@ def _pairs(value: Any) -> Any:
 # Single rows of typed topics
 
 
+class TypedValue(msgspec.Struct, gc=False):
+    """The validated value of one record of a typed topic.
+
+    Attributes:
+        validator: The validator of the schema version whose names `row` uses.
+        row: The columns. A tombstone has at most the key column.
+    """
+
+    validator: RowValidator
+    row: dict[str, Any]
+    is_tombstone: bool = False
+
+
 class RowValidator:
     """Validates each row of a typed topic when it is produced, so that an invalid row cannot fail a whole batch.
 
     Args:
-        schema: The topic's log schema.
+        schema: The version of the topic's schema.
         topic: The topic's name, for error messages.
     """
 
-    def __init__(self, schema: pa.Schema, topic: str) -> None:
+    def __init__(self, schema: LogSchema, topic: str) -> None:
+        self.schema = schema
         self._topic = topic
-        self._types = {field.name: declared_type(field) for field in data_fields(schema)}
+        self._types = schema.declared
+        self._former_names = schema.former_names
         self._checks = [(name, column.field.nullable, _simple_size(column)) for name, column in self._types.items()]
 
-    def validate(self, row: Any) -> tuple[dict[str, Any], int]:
+    def validate(self, row: Any, is_partial: bool = False) -> tuple[dict[str, Any], int]:
         """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
+
+        The copy has the current names of the fields. With `is_partial`, the row may lack required columns.
 
         Raises:
             SchemaMismatch: The row is not a dict, or a column is unknown, is missing or has another type.
@@ -381,6 +401,9 @@ class RowValidator:
                 f"Topic {self._topic!r} is typed, so the value must be a dict with the columns "
                 f"{', '.join(self._types)}, not {type(row).__name__}."
             )
+        if self._former_names is not None:
+            with _explaining_conflicts(self._topic):
+                row = self._former_names.translate_value(row)
         unknown = row.keys() - self._types.keys()
         if unknown:
             raise SchemaMismatch(
@@ -402,13 +425,50 @@ class RowValidator:
                     f"Column {name!r} of topic {self._topic!r} has type {self._types[name]} and cannot store this "
                     f"{type(row[name]).__name__} ({str(error).splitlines()[0]})."
                 ) from error
-            if value is None and not nullable:
+            if value is None and not nullable and not is_partial:
                 raise SchemaMismatch(f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value.")
         return copy, size
+
+    def validate_record(self, row: Any, key: Any) -> tuple[TypedValue, int]:
+        """Returns the value of a record and its approximate size in bytes.
+
+        Args:
+            row: A dict, or None for a tombstone.
+            key: For a topic with a key column, the key that the caller gave, or None.
+
+        Raises:
+            SchemaMismatch: The row is invalid, or the key does not match the key column.
+        """
+        name = self.schema.key_column
+        if row is None:
+            copy, size = self.validate({} if key is None else {name: self._key_value(key)}, is_partial=True)
+            return TypedValue(self, copy, True), size
+        copy, size = self.validate(row)
+        if key is not None and self.validate({name: self._key_value(key)}, is_partial=True)[0][name] != copy.get(name):
+            raise SchemaMismatch(
+                f"The key {key!r:.60} differs from the key column {name!r} of topic {self._topic!r}. Omit the key."
+            )
+        return TypedValue(self, copy), size
+
+    def _key_value(self, key: Any) -> Any:
+        """Returns the value of the key column for a key, which can also be the bytes that Kafka clients use."""
+        name = self.schema.key_column
+        try:
+            return parse_key(key, self._types[name].storage) if isinstance(key, bytes) else key
+        except ValueError as error:
+            raise SchemaMismatch(f"The key does not fit column {name!r} of topic {self._topic!r}: {error}.") from error
 
     def to_columns(self, rows: Sequence[Mapping[str, Any]]) -> list[pa.Array]:
         """Converts validated rows to the topic's columns, without `timestamp`."""
         return [_build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
+
+
+@contextmanager
+def _explaining_conflicts(topic: str) -> Iterator[None]:
+    try:
+        yield
+    except ConflictingNames as error:
+        raise SchemaMismatch(f"Cannot write field {error.path!r} of topic {topic!r}, because {error}.") from None
 
 
 def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
@@ -687,35 +747,34 @@ def _equal_columns(left: pa.ChunkedArray, right: pa.ChunkedArray) -> bool:
 
 
 class TableConverter:
-    """Converts the data of `produce_batch` to a record batch with a topic's log schema.
+    """Converts the data of `produce_batch` to a record batch that the log can store.
 
     Args:
-        schema: The topic's log schema.
+        schema: The version of the topic's schema.
         topic: The topic's name, for error messages.
-        typed: Whether the topic is typed.
-        key_serializer: The producer's key serializer. A typed topic ignores it.
+        key_serializer: The producer's key serializer. A topic with a key column ignores it.
         value_serializer: The producer's value serializer. A typed topic ignores it.
     """
 
     def __init__(
         self,
-        schema: pa.Schema,
+        schema: LogSchema,
         topic: str,
         *,
-        typed: bool,
         key_serializer: Serializer | None = None,
         value_serializer: Serializer | None = None,
     ) -> None:
-        self._schema = schema
-        self._fields = {field.name: field for field in schema}
-        self._metadata_columns = MetadataColumns.for_columns(schema.names[:-1])
-        self._timestamp_column = self._metadata_columns.timestamp
-        self._types = {field.name: declared_type(field) for field in schema}
+        self.schema = schema
+        self._fields = {field.name: field for field in (*schema.stored(OPTIONAL_COLUMNS), *schema.stored())}
+        self._metadata_columns = schema.names
+        self._timestamp_column = schema.names.timestamp
+        self._types = {name: declared_type(field) for name, field in self._fields.items()}
+        self._former_names = schema.former_names
         self._topic = topic
-        self._typed = typed
+        self._typed = schema.typed
         self._reported_columns: set[str] = set()
-        self._key_serializer = None if typed else key_serializer
-        self._value_serializer = None if typed else value_serializer
+        self._key_serializer = None if schema.key_column else key_serializer
+        self._value_serializer = None if schema.typed else value_serializer
 
     def convert(self, data: Any, now_ms: int, key_column: str | None = None) -> pa.RecordBatch:
         """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
@@ -737,23 +796,59 @@ class TableConverter:
             table = self._from_columns(data, key_column)
             if self._key_serializer or self._value_serializer:
                 self._check_serialized(table, key_column)
-        columns = self._select_columns(table, key_column)
         rows = table.num_rows
-        arrays = []
-        for name, field in self._fields.items():
-            column = columns.get(name)
-            if name == self._timestamp_column:
-                arrays.append(self._timestamps(column, rows, now_ms))
-            elif column is not None:
+        if self._former_names is not None:
+            with _explaining_conflicts(self._topic):
+                fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
+            table = type(table).from_arrays(translated, schema=pa.schema(fields))
+        columns = self._select_columns(table, key_column)
+        timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
+        names = self._metadata_columns
+        is_partial = self._typed and (names.tombstone in columns or names.rescued_error in columns)
+
+        def convert(name: str, may_be_null: bool) -> pa.Array:
+            column, kind = columns.get(name), self._types[name]
+            if may_be_null and not kind.field.nullable:
+                kind = ColumnType(kind.field.with_nullable(True))
+            if column is not None:
                 # The key of an untyped topic can come from a column with another name.
                 given = table.field(name) if self._typed else pa.field(name, column.type)
-                arrays.append(_combine_chunks(cast_column(column, given, self._types[name], self._topic)))
-            elif field.nullable:
-                cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
-                arrays.append(_cached_nulls(rows, name) if cached else nulls(rows, field.type))
-            else:
-                raise SchemaMismatch(f"The table lacks column {name!r} ({field.type}) of topic {self._topic!r}.")
-        return pa.RecordBatch.from_arrays(arrays, schema=self._schema)
+                return _combine_chunks(cast_column(column, given, kind, self._topic))
+            if not kind.field.nullable:
+                raise SchemaMismatch(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
+            cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
+            return _cached_nulls(rows, name) if cached else nulls(rows, kind.storage)
+
+        arrays = [convert(name, is_partial) for name in self.schema.declared]
+        if not self._typed:
+            return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
+        given = columns.keys() - {*self.schema.declared, self._timestamp_column}
+        if not given:
+            return self.schema.build_batch(arrays, timestamps)
+        if given & {names.rescued_value, names.rescued_error}:
+            given |= {names.rescued_value, names.rescued_error}
+        return self._with_system_columns(arrays, timestamps, {name: convert(name, True) for name in given})
+
+    def _with_system_columns(
+        self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
+    ) -> pa.RecordBatch:
+        schema, names = self.schema, self._metadata_columns
+        keys, tombstones = system.get(names.key), system.get(names.tombstone)
+        if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
+            own = key_bytes(arrays[list(schema.declared).index(schema.key_column)])
+            keys = pc.if_else(pc.fill_null(pc.equal(keys, own), False), pa.scalar(None, pa.binary()), keys)
+        batch = schema.build_batch(
+            arrays,
+            timestamps,
+            keys=keys,
+            headers=system.get(names.headers),
+            tombstones=None if tombstones is None else tombstones.fill_null(False),
+            rescued=(system[names.rescued_value], system[names.rescued_error])
+            if names.rescued_error in system
+            else None,
+        )
+        schema.check_rows(batch)
+        return batch
 
     def _from_columns(self, data: Any, key_column: str | None) -> pa.Table | pa.RecordBatch:
         if isinstance(data, (pa.Table, pa.RecordBatch)):
@@ -789,11 +884,27 @@ class TableConverter:
         for index in (schema.pandas_metadata or {}).get("index_columns", ()):
             if isinstance(index, dict):
                 name = _index_column_name(index.get("name"), 0, schema.names)
-                if name in self._fields and name not in schema.names:
+                if self._current_name(name) in self._fields and name not in schema.names:
                     raise SchemaMismatch(
                         f"Column {name!r} was the index of a DataFrame and is missing from the table. Pass "
                         "preserve_index=True to Table.from_pandas, or index=True to DataFrame.to_parquet."
                     )
+
+    def _current_name(self, name: str) -> str | None:
+        """Returns the name that a column has now, or None if it was dropped."""
+        return name if self._former_names is None else self._former_names.current.get(name, name)
+
+    def _with_current_fields(self, name: str, column: Any) -> Any:
+        """Translates the former names inside the Python objects of a column. Arrow data is translated later."""
+        nested = None if self._former_names is None else self._former_names.nested.get(name)
+        if nested is None or not (isinstance(column, list) or column.dtype == np.object_):
+            return column
+        translated = column.copy()
+        positions = getattr(translated, "iat", translated)  # A Series has another index.
+        with _explaining_conflicts(self._topic):
+            for position, value in enumerate(column):
+                positions[position] = nested.translate_value(value)
+        return translated
 
     def _from_arrays(
         self, columns: list[tuple[Any, Any]], convert: Callable[[Any, ColumnType | None], pa.Array]
@@ -801,7 +912,12 @@ class TableConverter:
         """Builds a table from named columns. `convert` receives each column and its type in the topic, or None."""
         names, arrays, fields = [str(name) for name, _ in columns], [], []
         for name, (_, column) in zip(names, columns, strict=True):
-            kind = self._types.get(name)
+            current = self._current_name(name)
+            if current is None:  # The column only keeps the number of rows.
+                arrays.append(pa.nulls(len(column)))
+                fields.append(pa.field(name, pa.null()))
+                continue
+            kind, column = self._types.get(current), self._with_current_fields(current, column)
             try:
                 arrays.append(convert(column, None if name == self._timestamp_column else kind))
             except CONVERSION_ERRORS as error:
@@ -810,7 +926,7 @@ class TableConverter:
                     f"Cannot convert column {name!r} to {target} for topic {self._topic!r}: {error}"
                 ) from error
             if kind is not None and kind.has_pickles:  # The field marks the values as already pickled.
-                fields.append(kind.to_field())
+                fields.append(kind.to_field().with_name(name))
                 arrays[-1] = to_declared(pa.chunked_array(arrays[-1:]), kind)
             else:
                 fields.append(pa.field(name, arrays[-1].type))
@@ -824,7 +940,7 @@ class TableConverter:
         # A level of the index is written if the topic has a column for it. Other levels only label the rows.
         for level, level_name in enumerate(frame.index.names):
             name = _index_column_name(level_name, level, names)
-            if name in self._fields or name == key_column:
+            if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
         return self._from_arrays(columns, self._from_series)
 
@@ -872,7 +988,7 @@ class TableConverter:
     def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
         """Converts each value as `produce` would. A value that a row lacks is null."""
         if not rows:
-            return self._schema.empty_table()
+            return self.schema.stored().empty_table()
         if self._key_serializer is not None and key_column == "value":
             raise SerializationError(
                 "key_column='value' cannot be used with a key_serializer. Put the keys in a column named 'key'."
@@ -886,8 +1002,8 @@ class TableConverter:
                 )
             names.update(dict.fromkeys(row))
         # A table without columns has no rows, and an untyped topic requires the column `value`.
-        required = self._fields.get("value", self._schema.field(0))
-        if not names or (required.nullable and names.keys() <= {*self._fields, key_column}):
+        required = self.schema.stored().field(0 if self._typed else "value")
+        if not names or (not self._typed and names.keys() <= {*self._fields, key_column}):
             names.setdefault(required.name)
         columns = []
         for name in names:
@@ -897,9 +1013,9 @@ class TableConverter:
         return self._from_arrays(columns, exact_array)
 
     def _serializer_of(self, name: str, key_column: str | None) -> Serializer | None:
-        if name == "value":
+        if name == "value" and not self._typed:
             return self._value_serializer
-        return self._key_serializer if name in ("key", key_column) else None
+        return self._key_serializer if name in (self._metadata_columns.key, key_column) else None
 
     def _check_serialized(self, table: pa.Table | pa.RecordBatch, key_column: str | None) -> None:
         """Rejects a column that would need a serializer. Serializers apply only to a list of dicts."""
@@ -934,9 +1050,9 @@ class TableConverter:
         unknown = columns.keys() - self._fields.keys()
         if unknown:
             hint = "" if self._typed else " (an untyped topic has only key, value, headers and timestamp)"
+            advice = "add it with `rayqueue topic alter-schema`" if self._typed else "create a topic that has it"
             raise SchemaMismatch(
-                f"Topic {self._topic!r} has no column {min(unknown)!r}{hint}. Drop the column, or create a topic that "
-                "has it."
+                f"Topic {self._topic!r} has no column {min(unknown)!r}{hint}. Drop the column, or {advice}."
             )
         return columns
 

@@ -1,4 +1,4 @@
-"""Arrow schemas for new topics, parsed from `name:type,...` or read from a file.
+"""Arrow schemas for topics: given by the user, parsed from `name:type,...` or read from a file.
 
 `pyarrow.type_for_alias` parses the simple types. pyarrow has no parser for nested types, decimals or time zones.
 """
@@ -11,9 +11,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.values.tables import LEADING_COLUMNS, MetadataColumns
-from rayqueue.errors import ConfigError
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.client.values.tables import LEADING_COLUMNS, pandas_field
+from rayqueue.errors import ConfigError, SchemaMismatch
+from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import MetadataColumns
+from rayqueue.format.schemas import DEFAULT_SCHEMA, leaf_types, opaque_columns
 
 _ALIASES = {
     "text": "string",
@@ -29,6 +31,36 @@ _SUPPORTED_TYPES = (
     "int8 to int64, uint8 to uint64, float, double, bool, string, binary, date32, timestamp[ms], timestamp[us, UTC], "
     "time64[us], duration[ms], decimal128(12, 2), list<TYPE>, map<TYPE, TYPE> and struct<NAME: TYPE, ...>"
 )
+
+
+def declared_columns(schema: Any) -> pa.Schema:
+    """Validates the user's columns, and returns them with opaque extension types.
+
+    Raises:
+        SchemaMismatch: The argument is not a schema, or a topic cannot have it.
+    """
+    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
+        base = schema.base_schema
+        if isinstance(base, pa.Schema):
+            schema = pa.schema([field for field in base if field.name in schema.names])
+        else:
+            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
+    if not isinstance(schema, pa.Schema):
+        raise SchemaMismatch(
+            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
+        )
+    columns = opaque_columns(schema)
+    # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
+    for field in columns:
+        for timestamp_type in filter(pa.types.is_timestamp, leaf_types(ColumnType(field).storage)):
+            try:
+                pa.scalar(0, timestamp_type).as_py()
+            except (pa.ArrowException, KeyError, ValueError) as error:
+                raise SchemaMismatch(
+                    f"Column {field.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as 'UTC' "
+                    "or 'Europe/Berlin', or an offset such as '+02:00'."
+                ) from error
+    return columns
 
 
 def parse_schema(text: str) -> pa.Schema:

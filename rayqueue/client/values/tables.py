@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -13,51 +13,21 @@ import pyarrow as pa
 
 from rayqueue.client.values.decoding import resolve, to_declared, to_objects
 from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.batches import Offsets
 from rayqueue.format.column_types import CATEGORIES_KEY, ColumnType, category_class
+from rayqueue.format.log_schema import UNTYPED_SCHEMA, SchemaHistory
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
-    TIMESTAMP_TYPE,
-    declared_type,
-    deserialize_schema,
-    metadata_column,
+    serialize_schema,
 )
 from rayqueue.protocol.controller import TopicInfo
-
-
-class MetadataColumns(NamedTuple):
-    """The names of the columns that a consumer adds to a topic's own columns.
-
-    A table starts with the first four. It has `timestamp_type` only if that column is requested by name.
-    """
-
-    topic: str
-    partition: str
-    offset: str
-    timestamp: str
-    timestamp_type: str
-
-    @classmethod
-    def for_columns(cls, columns: Collection[str]) -> MetadataColumns:
-        """Returns the names in a topic with the given columns. See `metadata_column`."""
-        return cls(*(metadata_column(name, columns) for name in cls._fields))
-
-    @property
-    def computed(self) -> tuple[str, ...]:
-        """The columns that are not stored in the log."""
-        return self.topic, self.partition, self.offset, self.timestamp_type
-
-    def fields(self) -> list[pa.Field]:
-        """Returns the fields of all five columns."""
-        types = (pa.string(), pa.int32(), pa.int64(), TIMESTAMP_TYPE, pa.int32())
-        return [pa.field(name, kind, nullable=False) for name, kind in zip(self, types, strict=True)]
-
 
 # The number of metadata columns at the start of a table with all columns.
 LEADING_COLUMNS = 4
 _UNTYPED_COLUMNS = ("key", "headers", "value")
 DEFAULT_TABLE_SCHEMA = pa.schema(
-    [*MetadataColumns.for_columns(()).fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
+    [*UNTYPED_SCHEMA.names.position_fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
 )
 
 # The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
@@ -67,89 +37,131 @@ _MIN_CACHED_ROWS = 1024
 _MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
 
 
-class Projection(NamedTuple):
-    """A selection of columns.
+class Selection(NamedTuple):
+    """The columns that a reader has selected.
 
     Attributes:
         schema: The schema of the resulting table.
-        stored: The columns to decode from the log, or None for all.
+        sources: The name of each of its columns in the topic. It differs if the reader has used a former name.
+        stored: The columns to read from the log, in their stored order.
     """
 
     schema: pa.Schema
-    stored: tuple[str, ...] | None
+    sources: tuple[str, ...]
+    stored: tuple[str, ...]
 
 
 class TopicLayout:
-    """The columns of a topic.
+    """The columns of a topic, as a reader gets them.
 
     Args:
         info: The topic's metadata.
         allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
+        schema_version: The version in which the reader gets all records, or None for the current one.
 
     Attributes:
         typed: Whether the topic has a user-defined schema.
+        schemas: All versions of the topic's schema.
+        schema: The version in which the reader gets the records.
         key_column: The key column of a typed topic, or "".
-        log_schema: The schema of the batches in the log.
-        has_default_schema: Whether that is the schema of untyped topics.
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
-        metadata_columns: The names of the metadata columns, which differ from `value_columns`.
-        schema_key: A value that is equal for topics whose tables can be concatenated.
+        metadata_columns: The names of the metadata columns, which differ from the columns of a typed topic.
+        message_columns: The stored columns from which messages are built.
+
+    Raises:
+        UnknownSchemaVersion: The metadata does not have `schema_version`.
     """
 
-    def __init__(self, info: TopicInfo, allow_pickle: bool = False) -> None:
+    def __init__(self, info: TopicInfo, allow_pickle: bool = False, schema_version: int | None = None) -> None:
         self.topic = info.name
         self.topic_id = info.topic_id
         self.typed = info.typed
-        self.key_column = info.key_column
-        self.log_schema = deserialize_schema(info.schema) if info.schema else DEFAULT_SCHEMA
-        self.has_default_schema = not self.typed and self.log_schema.equals(DEFAULT_SCHEMA)
-        self.value_columns = self.log_schema.names[:-1] if self.typed else list(_UNTYPED_COLUMNS)
-        self.metadata_columns = MetadataColumns.for_columns(self.value_columns)
-        self.schema_key = info.schema if self.typed else b""
-        self._projections: dict[tuple[str, ...] | None, Projection] = {}
+        self.schemas = SchemaHistory(info.schema)
+        self.schema = self.schemas.current if schema_version is None else self.schemas.version(schema_version)
+        self.key_column = self.schema.key_column
+        self.value_columns = list(self.schema.declared if self.typed else _UNTYPED_COLUMNS)
+        self.metadata_columns = self.schema.names
+        self.message_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
+        self._selections: dict[tuple[str, ...] | None, Selection] = {}
         self._allow_pickle = allow_pickle
+        self._is_lenient = info.configs.get("schema.validation") == "lenient"
+        self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
 
     @functools.cached_property
     def types(self) -> dict[str, ColumnType]:
         """The declared types of `value_columns`. The first access runs the deserializers of their extension types."""
-        declared = (declared_type(self.log_schema.field(name)) for name in self.value_columns)
-        trusted = self._allow_pickle
-        return {kind.field.name: resolve(kind, pickled_values=trusted, pickled_metadata=trusted) for kind in declared}
+        trusted, declared = self._allow_pickle, self.schema.declared
+        return {
+            name: resolve(declared[name], pickled_values=trusted, pickled_metadata=trusted)
+            for name in self.value_columns
+        }
 
     @functools.cached_property
     def table_schema(self) -> pa.Schema:
-        """The schema of a table with all columns."""
-        leading_fields = self.metadata_columns.fields()[:LEADING_COLUMNS]
-        return pa.schema([*leading_fields, *(kind.field for kind in self.types.values())])
+        """The schema of a table with the default columns.
 
-    def project(self, columns: Sequence[str] | None) -> Projection:
-        """Selects columns in the given order. None selects all.
+        Rescued records and tombstones lack required columns. In a topic where they are expected, those columns are
+        therefore nullable, so that all tables have the same schema.
+        """
+        fields = [kind.field for kind in self.types.values()]
+        if self._is_lenient or self._is_compacted:
+            keeps_key = not self._is_lenient
+            fields = [one if keeps_key and one.name == self.key_column else one.with_nullable(True) for one in fields]
+        return pa.schema([*self.metadata_columns.position_fields()[:LEADING_COLUMNS], *fields])
+
+    @functools.cached_property
+    def schema_key(self) -> bytes:
+        """A value that is equal for topics whose tables can be concatenated."""
+        if not self.typed:
+            return b""
+        columns = pa.schema([column.to_field() for column in self.schema.declared.values()])
+        return serialize_schema(columns) + repr(self.metadata_columns).encode()
+
+    def project(self, columns: Sequence[str] | None) -> Selection:
+        """Selects columns in the given order. None selects the default columns.
+
+        A column can be selected by a former name, under which the table then has it.
 
         Raises:
             SchemaMismatch: The topic does not have one of the columns.
         """
         key = None if columns is None else tuple(columns)
-        if key not in self._projections:
-            schema = select_fields(self.table_schema, key, f"Topic {self.topic!r}")
-            stored = tuple(name for name in schema.names if name not in self.metadata_columns.computed)
-            self._projections[key] = Projection(schema, None if len(stored) == len(self.log_schema) else stored)
-        return self._projections[key]
+        if key not in self._selections:
+            self._selections[key] = self._select(self.table_schema.names if key is None else key)
+        return self._selections[key]
+
+    def _select(self, columns: Sequence[str]) -> Selection:
+        available = [*self.table_schema, *self.metadata_columns.position_fields()[LEADING_COLUMNS:]]
+        if self.typed:
+            available += [field for _, field in self.metadata_columns.optional_fields()]
+        former_names = self.schema.former_names.current if self.schema.former_names else {}
+        for name in columns:
+            if former_names.get(name, name) is None:
+                raise SchemaMismatch(f"The column {name!r} was dropped from topic {self.topic!r}. Omit it.")
+        sources = tuple(former_names.get(name) or name for name in columns)
+        fields = select_fields(available, sources, f"Topic {self.topic!r}")
+        schema = pa.schema([field.with_name(name) for field, name in zip(fields, columns, strict=True)])
+        return Selection(schema, sources, tuple(name for name in self.message_columns if name in sources))
 
 
-def select_fields(table_schema: pa.Schema, columns: Sequence[str] | None, owner: str) -> pa.Schema:
-    """Returns the schema of the given columns, or raises a `SchemaMismatch` that names `owner`."""
+def untyped_table_schema(columns: Sequence[str] | None) -> pa.Schema:
+    """Returns the schema of the given columns of an untyped topic, or raises `SchemaMismatch`."""
     if columns is None:
-        return table_schema
-    metadata_fields = MetadataColumns.for_columns(table_schema.names[LEADING_COLUMNS:]).fields()
-    fields = {field.name: field for field in (*table_schema, *metadata_fields)}
+        return DEFAULT_TABLE_SCHEMA
+    available = [*DEFAULT_TABLE_SCHEMA, *UNTYPED_SCHEMA.names.position_fields()[LEADING_COLUMNS:]]
+    return pa.schema(select_fields(available, columns, "An untyped topic"))
+
+
+def select_fields(available: list[pa.Field], columns: Sequence[str], owner: str) -> list[pa.Field]:
+    """Returns the fields of the given columns, or raises a `SchemaMismatch` that names `owner`."""
+    fields = {field.name: field for field in available}
     if missing := [name for name in columns if name not in fields]:
         similar = difflib.get_close_matches(missing[0], fields, n=1)
         hint = f" Did you mean {similar[0]!r}?" if similar else ""
         raise SchemaMismatch(
-            f"{owner} has no column {', '.join(map(repr, missing))}.{hint} Its columns are "
-            f"{', '.join(table_schema.names)}."
+            f"{owner} has no column {', '.join(map(repr, missing))}.{hint} Its columns are {', '.join(fields)}."
         )
-    return pa.schema([fields[name] for name in columns])
+    return [fields[name] for name in columns]
 
 
 class PartitionRows:
@@ -183,6 +195,8 @@ class PartitionRows:
             return False
         if (self.layout, self.partition, self.timestamp_type) != (other.layout, other.partition, other.timestamp_type):
             return False
+        if self.layout.typed and self.batches[0].schema != other.batches[0].schema:
+            return False  # The batches were stored in layouts that differ in which columns are nullable.
         self.batches += other.batches
         self.offsets = range(first.start, second.stop)
         return True
@@ -199,12 +213,21 @@ class TableBuilder:
         self._row_numbers = np.arange(0, dtype=np.int64)
 
     def build(self, pieces: list[PartitionRows], columns: tuple[str, ...] | None) -> pa.Table:
-        """Returns one table with the rows of all pieces, whose topics must have the same schema."""
-        tables = [self._build_piece(rows, rows.layout.project(columns)) for rows in pieces]
+        """Returns one table with the rows of all pieces, whose topics must have the same schema.
+
+        A required column is nullable in a table in which a tombstone or a rescued record lacks its value.
+        """
+        schema = pieces[0].layout.project(columns).schema
+        arrays = [self._build_columns(rows, rows.layout.project(columns)) for rows in pieces]
+        if pieces[0].layout.typed:
+            for index, field in enumerate(schema):
+                if not field.nullable and any(piece[index].null_count for piece in arrays):
+                    schema = schema.set(index, field.with_nullable(True))
+        tables = [pa.Table.from_arrays(piece, schema=schema) for piece in arrays]
         return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
 
-    def _build_piece(self, rows: PartitionRows, projection: Projection) -> pa.Table:
-        stored = None if projection.stored == () else pa.Table.from_batches(rows.batches)
+    def _build_columns(self, rows: PartitionRows, selection: Selection) -> list[Any]:
+        stored = pa.Table.from_batches(rows.batches) if selection.stored else None
         names = rows.layout.metadata_columns
         constants = {
             names.topic: rows.layout.topic,
@@ -212,16 +235,16 @@ class TableBuilder:
             names.timestamp_type: rows.timestamp_type,
         }
         arrays = []
-        for field in projection.schema:
-            if field.name == names.offset:
+        for field, name in zip(selection.schema, selection.sources, strict=True):
+            if name == names.offset:
                 arrays.append(self._offsets(rows.offsets))
-            elif field.name in constants:
-                arrays.append(self._constant(field, constants[field.name], len(rows.offsets)))
+            elif name in constants:
+                arrays.append(self._constant(field, constants[name], len(rows.offsets)))
             else:
-                column = stored.column(field.name)  # type: ignore[union-attr]
-                kind = rows.layout.types.get(field.name)
+                column = stored.column(name)  # type: ignore[union-attr]
+                kind = rows.layout.types.get(name)
                 arrays.append(column if kind is None else to_declared(column, kind))
-        return pa.Table.from_arrays(arrays, schema=projection.schema)
+        return arrays
 
     def _offsets(self, offsets: range | Offsets) -> pa.Array:
         count = len(offsets)

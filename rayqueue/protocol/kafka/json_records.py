@@ -1,22 +1,30 @@
 """The records of a typed topic as Kafka clients see them.
 
-* The value is a JSON object with the topic's columns, in the form that `json_columns` defines.
-* The key is the key column, as the bytes that rayqueue's producer hashes. Both kinds of producer therefore choose the
-  same partition. A string is UTF-8, and an integer is 8 big-endian bytes, as with Kafka's `LongSerializer`.
-* A tombstone is a row in which only the key column is not null. Compaction uses the same definition.
+* The value is a JSON object with the topic's current columns, in the form that `json_columns` defines. A producer can
+  also use the names that `former_names` translates.
+* The key, the headers and a null value are stored as in an untyped topic.
+* In a topic with a key column, the key is that column, as the bytes that rayqueue's producer hashes. Both kinds of
+  producer therefore choose the same partition. See `log_schema.key_bytes`.
 """
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import InvalidRecord, RecordTooLarge
-from rayqueue.format.column_types import fixed_width_values, validity
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.column_types import ColumnType, boolean_array
+from rayqueue.format.former_names import ConflictingNames
 from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, InvalidJson, JsonRows, encode_json
-from rayqueue.format.schemas import binary_array, data_fields, declared_type
+from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
+from rayqueue.format.projection import projection
+from rayqueue.format.schemas import binary_array, timestamp_array
+from rayqueue.protocol.kafka.records import KafkaRecords, key_and_header_columns
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20
@@ -24,7 +32,7 @@ MAX_NULL_BYTES = 64 << 20
 MAX_VALUE_BYTES = 4 << 20
 # The text of a value is typically this many times larger than its Arrow form.
 _VALUE_EXPANSION = 2
-_INTEGER_KEY_BYTES = 8
+_TOO_LARGE = "A record is too large to convert to JSON. Read it with rayqueue's consumer."
 
 
 class InvalidJsonRecord(InvalidRecord):
@@ -39,117 +47,101 @@ class InvalidJsonRecord(InvalidRecord):
         self.index = index
 
 
+@lru_cache(maxsize=256)
+def json_codec(schema: LogSchema) -> JsonCodec:
+    """Returns the codec for a schema version. Creating one can be slow, so this must not run on the event loop."""
+    return JsonCodec(schema)
+
+
 class JsonCodec:
-    """Converts between Kafka's keys and values and the columns of one typed topic. It is thread-safe.
+    """Converts between Kafka's records and the columns of one version of a typed topic. It is thread-safe."""
 
-    Args:
-        log_schema: The topic's log schema.
-        key_column: The name of the key column, or "" if the topic has none.
-    """
+    def __init__(self, schema: LogSchema) -> None:
+        self._schema = schema
+        columns = list(schema.declared.values())
+        self._rows = JsonRows(columns)
+        self._partial_rows = JsonRows([ColumnType(column.field.with_nullable(True)) for column in columns])
+        self._required = [column.field.name for column in columns if not column.field.nullable]
+        self._all_columns = tuple(schema.stored(OPTIONAL_COLUMNS).names)
 
-    def __init__(self, log_schema: pa.Schema, key_column: str) -> None:
-        fields = data_fields(log_schema)
-        self._rows = JsonRows([declared_type(field) for field in fields])
-        self._key_name = key_column
-        self._key_index = log_schema.get_field_index(key_column) if key_column else None
-        self._key_type = log_schema.field(key_column).type if key_column else pa.null()
-        self._has_tombstones = bool(key_column) and len(fields) > 1
+    # Producing
 
-    def to_columns(
-        self, keys: list[bytes | None], values: list[bytes | None], require_keys: bool = False
-    ) -> list[pa.Array]:
-        """Returns the columns of the log schema without the record timestamp.
+    def to_batch(self, records: KafkaRecords, config: TopicConfig) -> pa.RecordBatch:
+        """Returns the records as a batch that the log can store.
 
-        The key of a record fills the key column if the value lacks it. If both are present, they must be equal.
+        In a topic with a key column, the key of a record must equal that column. If the value lacks the column, the key
+        fills it. An integer column is an exception, because any eight bytes would be read as some number. Only the key
+        of a tombstone fills it.
 
-        Args:
-            keys: The key of each record.
-            values: The JSON text of each record, or None for a tombstone.
-            require_keys: Whether to reject a record without a key, even if its value has the key column. A compacted
-                topic needs this, because the producer has chosen the partition of such a record at random.
+        A compacted topic rejects a record without a key even if its value has the key column, because the producer has
+        chosen the partition of such a record at random.
 
         Raises:
             InvalidJsonRecord: A record does not match the schema.
             RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
         """
+        schema, keys, values = self._schema, records.keys, records.values
         if (longest := max(map(len, filter(None, values)), default=0)) > MAX_VALUE_BYTES:
             raise RecordTooLarge(
                 f"A record has {longest} bytes of JSON, but the limit is {MAX_VALUE_BYTES}. Use rayqueue's producer."
             )
+        if config.compacted and None in keys:
+            raise InvalidJsonRecord("The record has no key, but the topic is compacted.", keys.index(None))
+        columns = self._read_columns(keys, values)
+        raw_keys, headers = key_and_header_columns(records)
+        tombstones = boolean_array(np.array([value is None for value in values])) if None in values else None
+        return schema.build_batch(
+            columns,
+            timestamp_array(records.timestamps),
+            keys=None if schema.key_column else raw_keys,
+            headers=headers,
+            tombstones=tombstones,
+        )
 
-        def add_key(index: int, row: Any) -> Any:
-            key = keys[index]
-            if values[index] is None and (key is None or not self._has_tombstones):
-                raise InvalidJson("A null value is a tombstone, which needs a key, a key column and another column")
-            if key is None:
-                if require_keys:
-                    raise InvalidJson("The record has no key, but the topic is compacted")
-            elif type(row) is dict:
-                value = self._parse_key(key)
-                if row.get(self._key_name) is None:
-                    row[self._key_name] = value
+    def _read_columns(self, keys: list[bytes | None], values: list[bytes | None]) -> list[pa.Array]:
+        schema = self._schema
+        has_keys = bool(schema.key_column) and keys.count(None) < len(keys)
+        has_tombstones = None in values
+
+        def prepare(index: int, row: Any) -> Any:
+            if type(row) is not dict:
+                return row
+            if schema.former_names is not None:
+                try:
+                    row = schema.former_names.translate_value(row)
+                except ConflictingNames as error:
+                    raise InvalidJson(str(error), error.path) from None
+            if has_keys and (key := keys[index]) is not None:
+                self._fill_key_column(row, key, is_tombstone=values[index] is None)
+            if has_tombstones and values[index] is not None:
+                for name in self._required:
+                    if row.get(name) is None:
+                        raise InvalidJson("the value is null or missing, but the field is not nullable", name)
             return row
 
-        has_keys = keys.count(None) < len(keys)
-        hook = add_key if has_keys or require_keys or None in values else None
+        rows = self._partial_rows if has_tombstones else self._rows
+        hook = prepare if has_keys or has_tombstones or schema.former_names is not None else None
         try:
-            columns = self._rows.read([b"{}" if value is None else value for value in values], hook, MAX_NULL_BYTES)
+            columns = rows.read([b"{}" if value is None else value for value in values], hook, MAX_NULL_BYTES)
         except InvalidJson as error:
             if has_keys:  # An earlier record may have the wrong key.
-                self.to_columns(keys[: error.index], values[: error.index])
+                self._read_columns(keys[: error.index], values[: error.index])
             raise InvalidJsonRecord(str(error), error.index) from None
-        if has_keys and self._key_index is not None:
-            self._check_keys(keys, _key_bytes(columns[self._key_index]))
+        if has_keys:
+            self._check_keys(keys, key_bytes(columns[list(schema.declared).index(schema.key_column)]))
         return columns
 
-    def estimate_size(self, batch: pa.RecordBatch) -> int:
-        """Returns the approximate size of the result of `to_records`, in bytes."""
-        return _VALUE_EXPANSION * batch.nbytes + self._rows.names_size(batch.columns[:-1])
-
-    def convertible_rows(self, batch: pa.RecordBatch) -> int:
-        """Returns the number of leading rows that one call of `to_records` can convert. It can be 0."""
-        ends = self._rows.conversion_sizes(batch.columns[:-1]).cumsum()
-        return int(np.searchsorted(ends, MAX_CONVERSION_BYTES, "right"))
-
-    def to_records(self, batch: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
-        """Returns the keys and the JSON values of a batch with the log schema, as binary arrays.
-
-        Raises:
-            RecordTooLarge: The conversion would take more than `MAX_CONVERSION_BYTES`.
-        """
-        columns = batch.columns[:-1]
-        if self.convertible_rows(batch) < batch.num_rows:
-            raise RecordTooLarge("The records are too large to convert to JSON. Read them with rayqueue's consumer.")
-        rows = self._rows.write(columns)
-        values: list[bytes | None] = list(map(encode_json, rows))
-        if self._key_index is None:
-            return pa.nulls(len(rows), pa.binary()), binary_array(values)
-        keys = _key_bytes(columns.pop(self._key_index))
-        if self._has_tombstones and all(column.null_count for column in columns):
-            for index, row in enumerate(rows):
-                if row.pop(self._key_name) is not None and all(value is None for value in row.values()):
-                    values[index] = None
-        return keys, binary_array(values)
-
-    def _parse_key(self, key: bytes) -> bytes | str | int:
-        """Returns the value of the key column for a record key."""
-        kind = self._key_type
-        if self._key_index is None:
-            raise InvalidJson("The record has a key, but the topic has no key column to store it")
-        if pa.types.is_string(kind) or pa.types.is_large_string(kind):
-            try:
-                return key.decode()
-            except UnicodeDecodeError:
-                raise InvalidJson("the record key is not valid UTF-8", self._key_name) from None
-        if not pa.types.is_integer(kind):
-            return key
-        if len(key) != _INTEGER_KEY_BYTES:
-            raise InvalidJson(
-                f"the key of an integer column must be {_INTEGER_KEY_BYTES} big-endian bytes, as Kafka's "
-                f"LongSerializer writes them, but the record key is {key[:40]!r}",
-                self._key_name,
-            )
-        return int.from_bytes(key, "big", signed=kind != pa.uint64())
+    def _fill_key_column(self, row: dict[str, Any], key: bytes, is_tombstone: bool) -> None:
+        name = self._schema.key_column
+        if row.get(name) is not None:
+            return
+        kind = self._schema.declared[name].storage
+        if pa.types.is_integer(kind) and not is_tombstone:
+            raise InvalidJson("the value must contain the key column, because a key is not read as a number", name)
+        try:
+            row[name] = parse_key(key, kind)
+        except ValueError as error:
+            raise InvalidJson(str(error), name) from None
 
     def _check_keys(self, keys: list[bytes | None], stored: pa.Array) -> None:
         if binary_array(keys).equals(stored):
@@ -157,17 +149,51 @@ class JsonCodec:
         for index, (key, expected) in enumerate(zip(keys, stored.to_pylist(), strict=True)):
             if key is not None and key != expected:
                 raise InvalidJsonRecord(
-                    f"Field {self._key_name!r}: the record key is {key[:40]!r}, but this field is the topic's key "
-                    f"column and requires the key {expected[:40]!r}.",
+                    f"Field {self._schema.key_column!r}: the record key is {key[:40]!r}, but this field is the topic's "
+                    f"key column and requires the key {expected[:40]!r}.",
                     index,
                 )
 
+    # Fetching
 
-def _key_bytes(column: pa.Array) -> pa.Array:
-    """Returns the record keys for a key column, as a binary array."""
-    if pa.types.is_integer(column.type):
-        numbers = column.cast(pa.int64(), safe=False)
-        swapped = pa.py_buffer(fixed_width_values(numbers, np.dtype(np.int64)).astype(">i8"))
-        bitmap = pa.py_buffer(np.packbits(validity(column), bitorder="little")) if column.null_count else None
-        column = pa.Array.from_buffers(pa.binary(_INTEGER_KEY_BYTES), len(column), [bitmap, swapped])
-    return column.cast(pa.binary())
+    def to_records(
+        self, stored: pa.RecordBatch, version: LogSchema, max_bytes: int
+    ) -> tuple[pa.Array, pa.Array, pa.Array]:
+        """Returns the keys, the values and the headers of the first rows of a batch. There is at least one row.
+
+        Args:
+            stored: The rows as they are stored, without offsets.
+            version: Their schema version. The values have the columns of this codec's version.
+            max_bytes: The approximate size at which to stop.
+
+        Raises:
+            RecordTooLarge: The conversion of the first row would take more than `MAX_CONVERSION_BYTES`.
+        """
+        schema, names = self._schema, self._schema.names
+        selected = projection(version, version.attributes_of(stored), schema, self._all_columns)
+        size = _VALUE_EXPANSION * stored.nbytes + selected.added_bytes(stored)
+        stored = stored.slice(0, max(1, stored.num_rows * max_bytes // max(1, size)))
+        while selected.added_bytes(stored) > MAX_NULL_BYTES:
+            if stored.num_rows == 1:
+                raise RecordTooLarge(_TOO_LARGE)
+            stored = stored.slice(0, stored.num_rows // 2)
+        batch = selected.apply(stored)
+        batch = batch.slice(0, self._convertible_rows(batch, max_bytes))
+
+        values: list[bytes | None] = list(map(encode_json, self._rows.write(batch.columns[: len(schema.declared)])))
+        for index in np.flatnonzero(schema.tombstones(batch)).tolist():
+            values[index] = None
+        if (rescued := batch.column(names.rescued_value)).null_count < len(rescued):
+            values = [value if raw is None else raw for value, raw in zip(values, rescued.to_pylist(), strict=True)]
+        return batch.column(names.key), binary_array(values), batch.column(names.headers)
+
+    def _convertible_rows(self, batch: pa.RecordBatch, max_bytes: int) -> int:
+        """Returns the number of leading rows whose JSON is about `max_bytes`, and which one call can convert."""
+        columns = batch.columns[: len(self._schema.declared)]
+        size = _VALUE_EXPANSION * sum(column.nbytes for column in columns) + self._rows.names_size(columns)
+        rows = max(1, batch.num_rows * max_bytes // max(1, size))
+        ends = self._rows.conversion_sizes([column.slice(0, rows) for column in columns]).cumsum()
+        convertible = int(np.searchsorted(ends, MAX_CONVERSION_BYTES, "right"))
+        if not convertible:
+            raise RecordTooLarge(_TOO_LARGE)
+        return convertible

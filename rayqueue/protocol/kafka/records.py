@@ -37,8 +37,9 @@ from rayqueue.format.batch_header import (
     NO_TIMESTAMP,
     SPARSE_BATCH,
 )
-from rayqueue.format.batches import Entries, Offsets, decode, int64_values, offsets_of
+from rayqueue.format.batches import Entries, Offsets, decode, first_layout, int64_values, offsets_of
 from rayqueue.format.column_types import validity, value_offsets
+from rayqueue.format.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schemas import (
     HEADERS_TYPE,
     MAX_TIMESTAMP_MS,
@@ -325,10 +326,15 @@ def _read_unsigned(data: bytes | memoryview, at: int) -> tuple[int, int]:
 
 def default_columns(records: KafkaRecords) -> list[pa.Array]:
     """Returns the key, value, headers and timestamp columns of an untyped topic."""
+    keys, headers = key_and_header_columns(records)
+    return [keys, binary_array(records.values), headers, timestamp_array(records.timestamps)]
+
+
+def key_and_header_columns(records: KafkaRecords) -> tuple[pa.Array, pa.Array]:
+    """Returns the keys as a binary array, and the headers with `HEADERS_TYPE`."""
     count = len(records.keys)
     keys = nulls(count, pa.binary()) if records.keys.count(None) == count else binary_array(records.keys)
-    headers = nulls(count, HEADERS_TYPE) if records.headers is None else _headers_column(records.headers)
-    return [keys, binary_array(records.values), headers, timestamp_array(records.timestamps)]
+    return keys, nulls(count, HEADERS_TYPE) if records.headers is None else _headers_column(records.headers)
 
 
 def _headers_column(headers: list[HeaderPairs | None]) -> pa.Array:
@@ -436,13 +442,15 @@ class RecordRun(msgspec.Struct, frozen=True):
     """Consecutive records of the log that can share one Kafka batch.
 
     Attributes:
-        rows: The records, with the topic's log schema. There may be none, if compaction has removed them.
+        rows: The records as they are stored, but without offsets. There are none if compaction has removed them.
+        schema: The schema version of `rows`.
         offsets: The offset of each row.
         next_offset: The offset at which a consumer continues after this run.
         log_append_time: Whether the rows have the same timestamp, which the leader has set.
     """
 
     rows: pa.RecordBatch
+    schema: LogSchema
     offsets: Offsets
     next_offset: int
     leader_epoch: int
@@ -452,21 +460,22 @@ class RecordRun(msgspec.Struct, frozen=True):
         """Returns the rows from `start` up to `stop`."""
         next_offset = self.next_offset if stop >= len(self.offsets) else int(self.offsets[stop])
         rows, offsets = self.rows.slice(start, stop - start), self.offsets[start:stop]
-        return RecordRun(rows, offsets, next_offset, self.leader_epoch, self.log_append_time)
+        return RecordRun(rows, self.schema, offsets, next_offset, self.leader_epoch, self.log_append_time)
 
 
-def read_runs(data: pa.Buffer, entries: Entries, schema: pa.Schema, offset: int) -> list[RecordRun]:
+def read_runs(data: pa.Buffer, entries: Entries, schemas: SchemaHistory, offset: int) -> list[RecordRun]:
     """Decodes consecutive batches of one segment, and joins them into as few runs as possible.
 
     Args:
         data: The messages.
         entries: Their index entries.
-        schema: The topic's log schema.
+        schemas: The versions of the topic's schema.
         offset: The first offset that is wanted. It must be inside the first batch.
 
     Raises:
         CorruptRecord: A message or an entry is corrupt.
     """
+    schema = schemas.version(first_layout(entries).schema_version)
     batches = decode(data, entries, schema)
     append_times = np.where(entries["attributes"] & LOG_APPEND_TIME, entries["max_timestamp"], NO_TIMESTAMP)
     runs, stop = [], 0
@@ -477,10 +486,10 @@ def read_runs(data: pa.Buffer, entries: Entries, schema: pa.Schema, offset: int)
         rows = batches[start] if stop - start == 1 else pa.concat_batches(batches[start:stop])
         next_offset = int(entries["last_offset"][stop - 1]) + 1
         if entries["attributes"][start] & SPARSE_BATCH:
-            rows, offsets = rows.remove_column(len(schema)), offsets_of(rows)
+            rows, offsets = rows.remove_column(rows.num_columns - 1), offsets_of(rows)
         else:
             offsets = np.arange(next_offset - rows.num_rows, next_offset)
-        runs.append(RecordRun(rows, offsets, next_offset, epoch, append_time != NO_TIMESTAMP))
+        runs.append(RecordRun(rows, schema, offsets, next_offset, epoch, append_time != NO_TIMESTAMP))
     runs[0] = runs[0].slice(int(np.searchsorted(runs[0].offsets, offset)), len(runs[0].offsets))
     return runs
 
@@ -500,7 +509,7 @@ def write_batch(
     Returns:
         The batch, and its number of rows.
     """
-    timestamps = int64_values(run.rows.column(run.rows.num_columns - 1))
+    timestamps = int64_values(run.rows.column(run.schema.names.timestamp))
     base_offset, base_timestamp = int(run.offsets[0]), int(timestamps[0])
     zeros = _varints(np.zeros(len(keys), np.int64))
     has_headers = headers is not None and headers.null_count < len(headers)

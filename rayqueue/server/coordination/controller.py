@@ -187,6 +187,7 @@ COMMANDS: dict[type, _Handler] = {
     messages.CreateTopicsRequest: _with_context(topics.create_topics),
     messages.CreateGroupsTopic: _with_context(topics.create_groups_topic),
     messages.CreatePartitionsRequest: _with_state(topics.create_partitions),
+    messages.AlterSchemaRequest: _with_context(topics.alter_schema),
     messages.AlterConfigRequest: _with_context(topics.alter_config),
     messages.DeleteTopicsRequest: _with_state(topics.delete_topics),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),

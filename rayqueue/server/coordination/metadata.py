@@ -20,6 +20,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
+from rayqueue.format.schema_changes import SchemaDefinition, SchemaUpdate
 from rayqueue.protocol.controller import (
     BrokerInfo,
     DrainReason,
@@ -103,19 +104,18 @@ class ReplicaActorRecord(_Record, frozen=True, tag=4):
 
 
 class TopicRecord(_Record, frozen=True, tag=5):
-    """Creates a topic.
-
-    Attributes:
-        schema: The Arrow schema of the log, in IPC format.
-        typed: Whether the user provided a schema.
-        key_column: The key column of a typed topic, or "".
-    """
+    """Creates a topic. In a snapshot, the schema can have several versions."""
 
     name: str
     topic_id: bytes
-    schema: bytes
-    typed: bool
-    key_column: str
+    schema: SchemaDefinition
+
+
+class SchemaRecord(_Record, frozen=True, tag=30):
+    """Adds the next version to the schema of a typed topic."""
+
+    topic_id: bytes
+    update: SchemaUpdate
 
 
 class UncleanReplica(_Record, frozen=True):
@@ -381,6 +381,7 @@ Record = (
     | BrokerFencingRecord
     | ReplicaActorRecord
     | TopicRecord
+    | SchemaRecord
     | PartitionRecord
     | ConfigRecord
     | RemoveTopicRecord
@@ -445,7 +446,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryview, wha
 
 
 class Topic(msgspec.Struct):
-    """The state of a topic. The first five attributes are those of `TopicRecord`.
+    """The state of a topic. The first three attributes are those of `TopicRecord`.
 
     Attributes:
         overrides: The settings that were set on this topic, as text by dotted name.
@@ -455,9 +456,7 @@ class Topic(msgspec.Struct):
 
     name: str
     topic_id: bytes
-    schema: bytes
-    typed: bool
-    key_column: str
+    schema: SchemaDefinition
     overrides: dict[str, str]
     partitions: list[PartitionRecord]
     factors: dict[int, int]
@@ -473,9 +472,9 @@ class Topic(msgspec.Struct):
         return min(self.factors, default=0)
 
     @property
-    def has_keys(self) -> bool:
-        """Whether its records can have keys."""
-        return bool(self.key_column) or not self.typed
+    def typed(self) -> bool:
+        """Whether the topic has a user-defined schema."""
+        return self.schema.typed
 
 
 def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str], replicas: int) -> dict[str, str]:
@@ -596,8 +595,11 @@ class ClusterState:
                     raise CorruptRecord(f"The metadata log fences an unregistered process of replica actor {key}.")
                 _set_member(self.fenced_actors, key, record.fenced)
             case TopicRecord():
-                topic = Topic(record.name, record.topic_id, record.schema, record.typed, record.key_column, {}, [], {})
+                topic = Topic(record.name, record.topic_id, record.schema, {}, [], {})
                 self.topics[record.name] = self.topics_by_id[record.topic_id] = topic
+            case SchemaRecord():
+                topic = self._created_topic(record.topic_id)
+                topic.schema = topic.schema.with_update(record.update)
             case ConfigRecord():
                 overrides = self._created_topic(record.topic_id).overrides
                 if record.value is None:
@@ -707,7 +709,7 @@ class ClusterState:
         records += [self.console] if self.console else []
         records += [RemoveTopicRecord(topic_id) for topic_id in self.deleted]
         for topic in self.topics.values():
-            records.append(TopicRecord(topic.name, topic.topic_id, topic.schema, topic.typed, topic.key_column))
+            records.append(TopicRecord(topic.name, topic.topic_id, topic.schema))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
             records += topic.partitions
         records += self.lowered_min_isr.values()
@@ -1033,8 +1035,6 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         topic.name,
         topic.topic_id,
         topic.schema,
-        topic.typed,
-        topic.key_column,
         state.configs(topic),
         partitions,
         sorted(topic.overrides),

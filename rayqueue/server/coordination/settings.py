@@ -224,15 +224,14 @@ def _check_topics(state: ClusterState, config: BrokerConfig) -> None:
         (
             frozenset(topic.overrides.items()),
             topic.smallest_factor,
-            topic.has_keys,
-            topic.name in INTERNAL_TOPICS,
+            topic.name in INTERNAL_TOPICS
         ): topic
         for topic in state.topics.values()
     }
     for topic in kinds.values():
         try:
             overrides = normalize_overrides(topic.overrides, request_limit(topic.name, config))
-            check_effective_settings(overrides, config.topic_defaults, topic.has_keys)
+            check_effective_settings(overrides, config.topic_defaults)
             if has_new_minimum and MIN_INSYNC_REPLICAS not in overrides:
                 check_min_insync(minimum, topic.smallest_factor, "the topic")
         except ConfigError as error:

@@ -1,14 +1,16 @@
-"""The controller's handlers for topics: creation, deletion, new partitions and settings.
+"""The controller's handlers for topics: creation, deletion, new partitions, settings and schema changes.
 
 Requests come from clients, so every field is validated. An error affects only its own topic.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
+
+import msgspec
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, check_topic_name
@@ -16,6 +18,7 @@ from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     ConfigError,
+    IncompatibleSchema,
     InvalidPartitions,
     InvalidReplicaAssignment,
     InvalidTopic,
@@ -23,12 +26,21 @@ from rayqueue.errors import (
     RequestTimeout,
     SchemaMismatch,
     TopicAlreadyExists,
+    UnknownSchemaVersion,
     UnknownTopicOrPartition,
+)
+from rayqueue.format.schema_changes import (
+    MAX_HISTORY_BYTES,
+    MAX_SCHEMA_VERSIONS,
+    FieldChange,
+    SchemaDefinition,
+    SchemaUpdate,
 )
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
 from rayqueue.protocol.controller import (
     MAX_SCHEMA_BYTES,
     AlterConfigRequest,
+    AlterSchemaRequest,
     CreateGroupsTopic,
     CreatePartitionsRequest,
     CreateTopicsRequest,
@@ -49,6 +61,7 @@ from rayqueue.server.coordination.metadata import (
     PartitionRecord,
     Record,
     RemoveTopicRecord,
+    SchemaRecord,
     SettingsRecord,
     Topic,
     TopicRecord,
@@ -94,12 +107,16 @@ _Waits = Mapping[str, Callable[[], frozenset[ActorKey]]]
 class Schemas(Protocol):
     """The Arrow operations that the controller needs. They are injected, so this package does not import pyarrow."""
 
-    def log_schema(self, user_schema: bytes) -> bytes:
-        """Converts a user's IPC schema, or b"" for an untyped topic, to the log's schema. Raises `SchemaMismatch`."""
+    def first_columns(self, user_schema: bytes) -> bytes:
+        """Checks a user's IPC schema, and returns it in the form that the metadata stores. Raises `SchemaMismatch`."""
         ...
 
-    def columns(self, log_schema: bytes) -> dict[str, bool]:
-        """Returns the columns except `timestamp`, and for each whether it can be hashed."""
+    def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
+        """Returns the current columns of a typed topic, and for each whether it can be hashed."""
+        ...
+
+    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange]) -> dict[str, str]:
+        """Checks changes, and returns the new name of each column that remains. Raises `IncompatibleSchema`."""
         ...
 
 
@@ -211,13 +228,13 @@ class TopicCreator:
                 f"have {MAX_SCHEMA_BYTES} in total. Use fewer fields, shorter names or less field metadata."
             )
         self._schema_bytes += len(spec.schema)
-        schema, typed = schemas.log_schema(spec.schema), bool(spec.schema)
-        _check_keys(schemas.columns(schema), typed, spec.key_column, configs)
-        check_effective_settings(overrides, config.topic_defaults, has_keys=bool(spec.key_column) or not typed)
+        schema = SchemaDefinition(spec.schema and schemas.first_columns(spec.schema), spec.key_column)
+        _check_keys(schemas, schema, configs)
+        check_effective_settings(overrides, config.topic_defaults)
 
         topic_id = spec.topic_id or self._context.new_topic_id()
         partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
-        self.records.append(TopicRecord(spec.name, topic_id, schema, typed, spec.key_column))
+        self.records.append(TopicRecord(spec.name, topic_id, schema))
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
         self.records += partitions
         self.waits[spec.name] = partial(_leader_actors, self._state, topic_id)
@@ -327,8 +344,8 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
         configs = {**state.topic_defaults, **overrides}
         if MIN_INSYNC_REPLICAS in changes:
             check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
-        _check_keys(context.schemas.columns(topic.schema), topic.typed, topic.key_column, configs)
-        check_effective_settings(overrides, state.topic_defaults, topic.has_keys)
+        _check_keys(context.schemas, topic.schema, configs)
+        check_effective_settings(overrides, state.topic_defaults)
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:
@@ -341,6 +358,78 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
     waits = {topic.name: _hosting_actors(state, topic).copy}
     progress = "The settings were changed, but they are not in effect on every replica yet."
     return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)
+
+
+def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: ControllerContext) -> ControllerResult:
+    """Adds a version to a topic's schema. The response waits for the connected replica actors.
+
+    `partition.by` follows its column through a rename, in the same entry of the metadata log.
+    """
+    try:
+        topic = _find_topic(state, request.name)
+        if topic.topic_id != request.topic_id:
+            raise UnknownTopicOrPartition(f"Topic {topic.name!r} has been deleted and created again.")
+        records = [] if _was_applied(topic.schema, request) else _schema_records(state, topic, request, context)
+    except RayQueueError as error:
+        return _failed(request.name, error)
+    if request.validate_only:
+        return _validated([NamedError(topic.name)])
+    waits = {topic.name: _hosting_actors(state, topic).copy}
+    progress = "The schema was changed, but the change is not in effect on every replica yet."
+    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)
+
+
+def _was_applied(schema: SchemaDefinition, request: AlterSchemaRequest) -> bool:
+    if not 1 <= request.base_version < schema.version:
+        return False
+    update = schema.updates[request.base_version - 1]
+    return (update.changes, update.timestamp_ms) == (request.changes, request.timestamp_ms)
+
+
+def _schema_records(
+    state: ClusterState, topic: Topic, request: AlterSchemaRequest, context: ControllerContext
+) -> list[Record]:
+    schema = topic.schema
+    if not schema.typed:
+        raise IncompatibleSchema(f"Topic {topic.name!r} is untyped. Create a topic with a schema instead.")
+    if request.base_version != schema.version:
+        raise UnknownSchemaVersion(
+            f"The change is for version {request.base_version} of the schema, but topic {topic.name!r} has version "
+            f"{schema.version}."
+        )
+    if not request.changes:
+        raise IncompatibleSchema("The request has no changes.")
+    _check_history_size(topic, request.changes)
+    new_names = context.schemas.evolve(schema, request.changes)
+    partition_by = state.configs(topic)["partition.by"]
+    if schema.key_column and schema.key_column not in new_names:
+        raise IncompatibleSchema(
+            f"Cannot drop field {schema.key_column!r}, because it is the key column of topic {topic.name!r}."
+        )
+    if partition_by and partition_by not in new_names:
+        raise IncompatibleSchema(
+            f"Cannot drop field {partition_by!r}, because it chooses the partition of the records in topic "
+            f"{topic.name!r}. Change the setting partition.by first."
+        )
+    key_column = schema.key_column and new_names[schema.key_column]
+    records: list[Record] = [
+        SchemaRecord(topic.topic_id, SchemaUpdate(request.changes, key_column, request.timestamp_ms))
+    ]
+    if partition_by and new_names[partition_by] != partition_by:
+        records.append(ConfigRecord(topic.topic_id, "partition.by", new_names[partition_by]))
+    return records
+
+
+def _check_history_size(topic: Topic, changes: Sequence[FieldChange]) -> None:
+    advice = "Create a new topic with the schema that you need."
+    if topic.schema.version >= MAX_SCHEMA_VERSIONS:
+        raise IncompatibleSchema(f"Topic {topic.name!r} has reached {MAX_SCHEMA_VERSIONS} schema versions. {advice}")
+    size = len(msgspec.msgpack.encode((topic.schema.updates, changes)))
+    if size > MAX_HISTORY_BYTES:
+        raise IncompatibleSchema(
+            f"The schema changes of topic {topic.name!r} would have {size} bytes, but the limit is "
+            f"{MAX_HISTORY_BYTES}. {advice}"
+        )
 
 
 def _find_topic(state: ClusterState, name: str) -> Topic:
@@ -466,27 +555,23 @@ def _check_new_partitions(count: int, cluster_count: int, limit: int) -> None:
         )
 
 
-def _check_keys(columns: Mapping[str, bool], typed: bool, key_column: str, configs: Mapping[str, str]) -> None:
+def _check_keys(schemas: Schemas, schema: SchemaDefinition, configs: Mapping[str, str]) -> None:
     """Checks that the columns which route records can be hashed."""
     for setting, column, error in (
-        ("key_column", key_column, SchemaMismatch),
+        ("key_column", schema.key_column, SchemaMismatch),
         ("partition.by", configs.get("partition.by", ""), ConfigError),
     ):
         if not column:
             continue
-        if not typed:
+        if not schema.typed:
             raise error(f"{setting} {column!r} requires a typed topic. Provide a schema, or omit {setting}.")
+        columns = schemas.columns(schema)
         if column not in columns:
             raise error(f"{setting} {column!r} is not a column of the topic. The columns are {', '.join(columns)}.")
         if not columns[column]:
             raise error(f"{setting} {column!r} cannot be hashed. Use a column of strings, bytes or integers.")
 
 
-def check_effective_settings(overrides: Mapping[str, str], defaults: Mapping[str, str], has_keys: bool) -> None:
-    """Raises `ConfigError` if a topic's overrides contradict the cluster's defaults, or compaction would lack keys."""
-    config = TopicConfig.parse(effective_configs(overrides, defaults, replicas=1))
-    if config.compacted and not has_keys:
-        raise ConfigError(
-            f"cleanup.policy={config.cleanup_policy} requires record keys, but this typed topic has no key column. "
-            "Create it with key_column, or use cleanup.policy=delete."
-        )
+def check_effective_settings(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> None:
+    """Raises `ConfigError` if a topic's overrides contradict the cluster's defaults."""
+    TopicConfig.parse(effective_configs(overrides, defaults, replicas=1))

@@ -14,14 +14,15 @@ import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, StorageError
 from rayqueue.format.batches import unpack_entries
+from rayqueue.format.log_schema import LogSchema
 from rayqueue.net.memory import ALLOWANCE_BYTES, Charges
 from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.kafka.json_records import json_codec
 from rayqueue.protocol.kafka.records import RecordRun
-from rayqueue.server.coordination.metadata import Topic
-from rayqueue.server.kafka.partitions import LocalPartitions, json_codec, topic_key
+from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 from rayqueue.server.storage.log import Log
@@ -213,7 +214,7 @@ class FetchApi:
         The first record of a response is returned even if it exceeds the limits, so that a consumer can always make
         progress (KIP-74).
         """
-        topic, partition = self._partitions.leader(fetch.key, fetch.index, fetch.leader_epoch)
+        _, partition = self._partitions.leader(fetch.key, fetch.index, fetch.leader_epoch)
         log, high_watermark = partition.log, partition.high_watermark
         assert log is not None, "A leader has an open log."
         delayed.watch(partition)
@@ -237,7 +238,7 @@ class FetchApi:
         limit = account.read_limit(wanted)
         size.charges.add_response(wanted)  # The first record is read even if it exceeds the limit.
         try:
-            converted = await partition.read_log(partial(_convert, topic, runs, fetch.offset, high_watermark, limit))
+            converted = await partition.read_log(partial(_convert, runs, fetch.offset, high_watermark, limit))
         finally:
             size.charges.add_response(-wanted)
         if size.used_bytes and len(converted.data) > available_bytes:
@@ -263,11 +264,10 @@ def _start_fetch(key: str | bytes, entry: Message) -> _PartitionFetch:
     return _PartitionFetch(key, index, leader_epoch, entry["fetch_offset"], entry["partition_max_bytes"], response)
 
 
-def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: int, log: Log) -> _Converted:
+def _convert(runs: list[RecordRun], offset: int, end: int, limit: int, log: Log) -> _Converted:
     """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
 
     Args:
-        topic: The partition's topic.
         runs: The records from `offset` on if they are already decoded, or an empty list.
         offset: The first offset.
         end: The high watermark.
@@ -283,7 +283,7 @@ def _convert(topic: Topic, runs: list[RecordRun], offset: int, end: int, limit: 
         run = runs.pop(0)
         leader_epoch, count = run.leader_epoch, 0
         if len(run.offsets):
-            batch, count = _write_batch(topic, run, limit - size)
+            batch, count = _write_batch(log.schemas.current, run, limit - size)
             if batches and size + len(batch) > limit:
                 runs.insert(0, run)
                 break
@@ -304,19 +304,18 @@ def _read_runs(log: Log, offset: int, end: int, max_bytes: int) -> list[RecordRu
     if found is None:
         return []
     try:
-        return records.read_runs(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, offset)
+        return records.read_runs(pa.py_buffer(found.data), unpack_entries(found.entries), log.schemas, offset)
     except CorruptRecord as error:
         if error.offset is None or not offset < error.offset < end:
             raise
         return _read_runs(log, offset, error.offset, max_bytes)
 
 
-def _write_batch(topic: Topic, run: RecordRun, max_bytes: int) -> tuple[bytes, int]:
+def _write_batch(schema: LogSchema, run: RecordRun, max_bytes: int) -> tuple[bytes, int]:
     """Encodes the first rows of a run that fit, and returns the batch and its number of rows."""
-    size = max(1, json_codec(topic).estimate_size(run.rows) if topic.typed else run.rows.nbytes)
-    run = run.slice(0, max(1, len(run.offsets) * max_bytes // size))
-    if topic.typed:
-        run = run.slice(0, max(1, json_codec(topic).convertible_rows(run.rows)))
-        return records.write_batch(run, *json_codec(topic).to_records(run.rows), None, max_bytes)
-    keys, values, headers, _ = run.rows.columns
-    return records.write_batch(run, keys, values, headers, max_bytes)
+    if not schema.typed:
+        run = run.slice(0, max(1, len(run.offsets) * max_bytes // max(1, run.rows.nbytes)))
+        keys, values, headers, _ = run.rows.columns
+        return records.write_batch(run, keys, values, headers, max_bytes)
+    keys, values, headers = json_codec(schema).to_records(run.rows, run.schema, max_bytes)
+    return records.write_batch(run.slice(0, len(keys)), keys, values, headers, max_bytes)

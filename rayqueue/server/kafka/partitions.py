@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from rayqueue.errors import FencedLeaderEpoch, NotLeaderOrFollower, UnknownLeaderEpoch, UnknownTopicOrPartition
-from rayqueue.format.schemas import deserialize_schema
 from rayqueue.protocol.kafka.apis import UnknownTopicId
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.coordinator_client import MetadataLoader
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
@@ -63,13 +59,3 @@ class LocalPartitions:
         if partition.leader is None:
             raise partition.not_leader_error()
         return topic, partition
-
-
-def json_codec(topic: Topic) -> JsonCodec:
-    """Returns the codec of a typed topic. Creating one can be slow, so this must not run on the event loop."""
-    return _json_codec(topic.schema, topic.key_column)
-
-
-@lru_cache(maxsize=256)
-def _json_codec(schema: bytes, key_column: str) -> JsonCodec:
-    return JsonCodec(deserialize_schema(schema), key_column)

@@ -17,7 +17,9 @@ from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
 from rayqueue.format.batches import int64_values, serialize_batch
-from rayqueue.format.schemas import timestamp_array
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schema_changes import UNTYPED_VERSION
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.net.server import ServerConnection
@@ -25,11 +27,11 @@ from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, json_codec
 from rayqueue.protocol.kafka.records import KafkaBatch, KafkaColumns, KafkaRecords
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.server.coordination.metadata import Topic
-from rayqueue.server.kafka.partitions import LocalPartitions, json_codec, topic_key
+from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 
@@ -179,14 +181,13 @@ def _parse(append: _Append, data: bytes, now_ms: int) -> KafkaRecords | KafkaCol
     return columns or records.read_records(append.source, data, now_ms, uses_append_time)
 
 
-def _to_columns(append: _Append, parsed: KafkaRecords | KafkaColumns) -> list[pa.Array]:
-    """Returns the columns of the topic's log schema. The last one has the timestamps."""
+def _to_batch(append: _Append, schema: LogSchema, parsed: KafkaRecords | KafkaColumns) -> pa.RecordBatch:
+    """Returns the records as a batch of the given schema version."""
     if isinstance(parsed, KafkaColumns):
-        return list(parsed)
-    if not append.topic.typed:
-        return records.default_columns(parsed)
-    columns = json_codec(append.topic).to_columns(parsed.keys, parsed.values, append.partition.config.compacted)
-    return [*columns, timestamp_array(parsed.timestamps)]
+        return pa.RecordBatch.from_arrays(list(parsed), schema=DEFAULT_SCHEMA)
+    if not schema.typed:
+        return pa.RecordBatch.from_arrays(records.default_columns(parsed), schema=DEFAULT_SCHEMA)
+    return json_codec(schema).to_batch(parsed, append.partition.config)
 
 
 def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) -> tuple[ProduceBatch, Buffer]:
@@ -194,6 +195,7 @@ def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) ->
     topic, source, count = append.topic, append.source, append.source.record_count
     codec = append.partition.config.compression_type
     codec = STORED_CODECS[source.codec if codec == "producer" else codec]
+    attributes, schema_version = COMPRESSION_CODES[codec], UNTYPED_VERSION
     message: Buffer
     if (
         isinstance(parsed, KafkaRecords)
@@ -205,10 +207,12 @@ def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) ->
         message, crc = small_batches.write_message(*parsed)
         min_timestamp, max_timestamp = min(parsed.timestamps), max(parsed.timestamps)
     else:
-        columns = _to_columns(append, parsed)
-        message = serialize_batch(pa.RecordBatch.from_arrays(columns, schema=append.partition.topic.schema), codec)
+        schema = append.partition.topic.schemas.current
+        rows = _to_batch(append, schema, parsed)
+        attributes, schema_version = attributes | schema.attributes_of(rows), schema.version
+        message = serialize_batch(rows, codec)
         crc = ipc.wire_crc_of(message)
-        timestamps = int64_values(columns[-1])
+        timestamps = int64_values(rows.column(schema.names.timestamp))
         min_timestamp, max_timestamp = int(timestamps.min()), int(timestamps.max())
     batch = ProduceBatch(
         topic_id=topic.topic_id,
@@ -220,8 +224,9 @@ def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) ->
         record_count=count,
         min_timestamp=min_timestamp,
         max_timestamp=max_timestamp,
-        attributes=COMPRESSION_CODES[codec],
+        attributes=attributes,
         crc=crc,
+        schema_version=schema_version,
         is_pipelined=source.producer_id != NO_PRODUCER,
     )
     return batch, message

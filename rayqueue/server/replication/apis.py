@@ -23,7 +23,9 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.batches import Entries, decode, unpack_entries
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.batches import Entries, decode, first_layout, unpack_entries
+from rayqueue.format.projection import projection
 from rayqueue.net import framing
 from rayqueue.net.framing import Buffer
 from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
@@ -351,14 +353,19 @@ def _measure_range(
     return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, high_watermark))
 
 
-def _column_widths(log: Log, offset: int, high_watermark: int) -> list[float]:
-    """Returns the bytes per record of each column, in the first batch from `offset` on that has records."""
+def _column_widths(log: Log, offset: int, high_watermark: int) -> dict[str, float]:
+    """Returns the bytes per record of each stored column, in the first batch from `offset` on that has records."""
     while (found := log.read(offset, 1, high_watermark)) is not None:
-        (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), log.schema, log.schema.names)
+        entries, current = unpack_entries(found.entries), log.schemas.current
+        layout = first_layout(entries)
+        schema = log.schemas.version(layout.schema_version)
+        (batch,) = decode(pa.py_buffer(found.data), entries, schema)
         if batch.num_rows:
-            return [column.nbytes / batch.num_rows for column in batch.columns]
+            columns = tuple(current.stored(layout.attributes & OPTIONAL_COLUMNS).names)
+            sources = projection(schema, layout.attributes, current, columns).sources
+            return {name: batch.column(stored).nbytes / batch.num_rows for name, stored in sources.items()}
         offset = found.next_offset
-    return [0.0] * len(log.schema)
+    return {}
 
 
 def _find_producer_ranges(query: rpc.WrittenQuery, start: int, high_watermark: int, log: Log) -> rpc.WrittenResult:

@@ -10,10 +10,16 @@ the memory that the shape describes, regardless of the length of the stored list
 
 Small batches from rayqueue's own producer skip Arrow, because `small_batches.check_message` recognizes them faster.
 
+A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
+version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
+start a new segment with every batch.
+
 Followers receive batches that a leader has validated, so they check only the CRCs.
 """
 
 from __future__ import annotations
+
+from functools import lru_cache
 
 import google_crc32c
 import msgspec
@@ -30,15 +36,29 @@ from rayqueue.errors import (
     SchemaMismatch,
 )
 from rayqueue.format import ipc, small_batches
-from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, BatchHeader, unpack_headers
-from rayqueue.format.batches import int64_values
+from rayqueue.format.batch_header import (
+    COMPRESSION_CODES,
+    HAS_RESCUED,
+    NO_PRODUCER,
+    OPTIONAL_COLUMNS,
+    BatchHeader,
+    BatchLayout,
+    parse_valid_entries,
+)
+from rayqueue.format.batches import encode_batch, int64_values
 from rayqueue.format.ipc import LogBatch
+from rayqueue.format.log_schema import LogSchema, SchemaHistory
+from rayqueue.format.projection import layout_converter
 from rayqueue.format.row_sizes import row_sizes
-from rayqueue.format.schemas import DEFAULT_SCHEMA, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS, declared_type
+from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.replica import ProduceBatch
 
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
 _MAX_VALUES_WITHOUT_BYTES = 1 << 16
+# The nulls of new fields may make a batch this many times larger, plus a constant. A batch that would grow by more
+# keeps its version. That costs a segment, but the memory for a request stays proportional to its size.
+_MAX_GROWTH_FACTOR = 8
+_MAX_GROWTH_BYTES = 128 * 1024
 
 
 class ValidatedBatch(msgspec.Struct, gc=False):
@@ -46,12 +66,14 @@ class ValidatedBatch(msgspec.Struct, gc=False):
 
     Attributes:
         decompressed_size: The size of the stored metadata and the decompressed body, in bytes.
+        layout: The layout of the body, which can differ from the producer's.
     """
 
     template: tuple[bytes, bytes]
     body: ipc.Bytes
     body_crc: int
     decompressed_size: int
+    layout: BatchLayout
 
     def to_log_batch(self, header: BatchHeader) -> LogBatch:
         """Returns the stored form of the batch, and sets `header.crc`."""
@@ -62,21 +84,18 @@ class LogValidator:
     """Validates the produced batches of one topic. It is thread-safe.
 
     Args:
-        schema: The topic's log schema.
-        key_column: The name of the key column, or "" if the topic has none.
+        schemas: The versions of the topic's schema.
         broker_config: Provides `socket.request.max.bytes`, the maximum size of a batch after decompression.
     """
 
-    def __init__(self, schema: pa.Schema, key_column: str, broker_config: BrokerConfig) -> None:
-        self._schema = schema
+    def __init__(self, schemas: SchemaHistory, broker_config: BrokerConfig) -> None:
+        self._schemas = schemas
+        self._typed = schemas.definition.typed
         self._broker_config = broker_config
-        self._layout = _count_nodes_and_buffers(schema.types)
-        self._key = schema.get_field_index(key_column)
-        self._required = [index for index, field in enumerate(schema) if not field.nullable]
-        self._extensions = [column for column in map(declared_type, schema) if column.has_extension]
-        self._has_default_schema = self._key <= 0 and schema.equals(DEFAULT_SCHEMA)
 
-    def validate(self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int) -> ValidatedBatch:
+    def validate(
+        self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int, optional_columns: int = 0
+    ) -> ValidatedBatch:
         """Checks a batch against the request that describes it and against the topic.
 
         Args:
@@ -84,8 +103,10 @@ class LogValidator:
             data: The IPC message. The result refers to it, so it must not change afterwards.
             config: The topic's settings.
             now_ms: The wall clock, in milliseconds since the epoch.
+            optional_columns: The bits of the optional columns that the result should have even if the batch does not.
 
         Raises:
+            UnknownSchemaVersion: This replica has not learned of the batch's schema version yet.
             CorruptRecord: The CRC does not match, or the message is malformed.
             SchemaMismatch: The batch is not a valid record batch of the topic's schema.
             InvalidRecord: A record for a compacted topic has no key.
@@ -101,35 +122,38 @@ class LogValidator:
             raise CorruptRecord("The batch does not match its CRC32C. It was corrupted in transit.")
 
         size = len(body)
+        layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS if self._typed else 0)
         small = None
         if (
-            self._has_default_schema
+            not (self._typed or batch.schema_version)
             and size <= config.max_message_bytes
             and size <= self._broker_config.socket_request_max_bytes
         ):
             small = small_batches.check_message(metadata, body)
         if small is not None:
             template, null_keys, timestamps = small
-            rows, codec, null_keys = len(timestamps), "none", 0 if self._key else null_keys
+            rows, codec = len(timestamps), "none"
             low, high = min(timestamps), max(timestamps)
         else:
             message = ipc.split_message(pa.py_buffer(view))
-            if batch.attributes != COMPRESSION_CODES[message.codec]:
+            if batch.attributes != COMPRESSION_CODES[message.codec] | layout.attributes:
                 # This must precede decoding, because the attributes decide whether the event loop validates the batch.
                 raise _attributes_error(batch, message.codec)
-            self._check_layout(message)
+            schema = self._schemas.version(batch.schema_version)
+            stored = schema.stored(layout.attributes)
+            _check_layout(message, schema, layout.attributes)
             size = self._check_sizes(message)
             template, rows, codec = ipc.metadata_template(message), message.length, message.codec
-            records = self._decode(template, message.body)
+            records = _decode(template, message.body, schema, stored)
             if size > config.max_message_bytes:
                 _check_record_sizes(records, config.max_message_bytes)
-            null_keys = records.column(self._key).null_count if self._key >= 0 else 0
-            values = int64_values(records.column(records.num_columns - 1))
+            null_keys = schema.record_keys(records).null_count if config.compacted else 0
+            values = int64_values(records.column(schema.names.timestamp))
             low, high = int(values.min()), int(values.max())
 
         if rows != batch.record_count:
             raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
-        if batch.attributes != COMPRESSION_CODES[codec]:
+        if batch.attributes != COMPRESSION_CODES[codec] | layout.attributes:
             raise _attributes_error(batch, codec)
         if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
             raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
@@ -141,20 +165,35 @@ class LogValidator:
                 f"{null_keys} of {rows} records have no key, but the topic is compacted "
                 f"(cleanup.policy={config.cleanup_policy}). Give every record a key."
             )
-        return ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size)
-
-    def _check_layout(self, message: ipc.IpcMessage) -> None:
-        """Requires exactly the field nodes and buffers of the schema.
-
-        Arrow ignores additional ones, but compaction would mistake them for the offset column that it appends. The
-        check also makes the size of the stored metadata depend only on the schema, whose size is limited.
-        """
-        layout = len(message.nodes) // 16, len(message.buffers) // 16
-        if layout != self._layout:
+        validated = ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size, layout)
+        if not self._typed:
+            return validated
+        if layout.attributes & HAS_RESCUED and config.schema_validation != "lenient":
             raise SchemaMismatch(
-                f"The batch has {layout[0]} field nodes and {layout[1]} buffers, but the topic's schema requires "
-                f"{self._layout[0]} and {self._layout[1]}. Its columns are {', '.join(self._schema.names)}."
+                "The batch has rescued records, which do not fit the schema. Remove them, or set the topic's "
+                "schema.validation to lenient."
             )
+        target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
+        return validated if target == layout else self._convert(validated, records, codec, target)
+
+    def _convert(
+        self, batch: ValidatedBatch, records: pa.RecordBatch, codec: str, target: BatchLayout
+    ) -> ValidatedBatch:
+        """Returns the batch in the target layout, or unchanged if it would become too large."""
+        source, version = batch.layout, self._schemas.version
+        converter = layout_converter(
+            version(source.schema_version), source.attributes, version(target.schema_version), target.attributes
+        )
+        size = batch.decompressed_size
+        room = min(_MAX_GROWTH_FACTOR * size + _MAX_GROWTH_BYTES, self._broker_config.socket_request_max_bytes - size)
+        if converter.added_bytes(records) > room:
+            return batch
+        message = encode_batch(converter.convert(records), codec)
+        template, size = ipc.metadata_template(message), message.body.size
+        if codec != "none":
+            size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
+        size += ipc.CRC_END + len(template[1])
+        return ValidatedBatch(template, message.body, ipc.crc_of(message.body), size, target)
 
     def _check_sizes(self, message: ipc.IpcMessage) -> int:
         """Bounds the memory that decoding can take, and returns the size of the decompressed body."""
@@ -181,24 +220,40 @@ class LogValidator:
             raise RecordTooLarge(f"A column has {max(nodes)} values, which is too many for a batch of {size} bytes.")
         return size
 
-    def _decode(self, template: tuple[bytes, bytes], body: pa.Buffer) -> pa.RecordBatch:
-        """Decodes and fully validates the message that would be stored."""
-        stored = _MessageFile((b"0" * ipc.VALUE_DIGITS).join(template), body)
+
+def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -> None:
+    """Requires exactly the field nodes and buffers of the schema.
+
+    Arrow ignores additional ones, but compaction would mistake them for the offset column that it appends. The check
+    also makes the size of the stored metadata depend only on the schema, whose size is limited.
+    """
+    counts, required = (
+        (len(message.nodes) // 16, len(message.buffers) // 16),
+        _count_nodes_and_buffers(schema, attributes),
+    )
+    if counts != required:
+        raise SchemaMismatch(
+            f"The batch has {counts[0]} field nodes and {counts[1]} buffers, but the topic's schema requires "
+            f"{required[0]} and {required[1]}. Its columns are {', '.join(schema.stored(attributes).names)}."
+        )
+
+
+def _decode(template: tuple[bytes, bytes], body: pa.Buffer, schema: LogSchema, stored: pa.Schema) -> pa.RecordBatch:
+    """Decodes and fully validates the message that would be stored."""
+    file = _MessageFile((b"0" * ipc.VALUE_DIGITS).join(template), body)
+    try:
+        records = pa.ipc.read_record_batch(pa.ipc.read_message(pa.PythonFile(file, "r")), stored)
+        records.validate(full=True)
+    except (pa.ArrowException, OSError) as error:
+        columns = ", ".join(stored.names)
+        raise SchemaMismatch(f"The batch is not a valid record batch with columns {columns}: {error}") from error
+    schema.check_rows(records)
+    for column in schema.extension_columns:
         try:
-            records = pa.ipc.read_record_batch(pa.ipc.read_message(pa.PythonFile(stored, "r")), self._schema)
-            records.validate(full=True)
-        except (pa.ArrowException, OSError) as error:
-            columns = ", ".join(self._schema.names)
-            raise SchemaMismatch(f"The batch is not a valid record batch with columns {columns}: {error}") from error
-        for index in self._required:
-            if records.column(index).null_count:
-                raise SchemaMismatch(f"The column {self._schema.field(index).name} has nulls but is not nullable.")
-        for column in self._extensions:
-            try:
-                column.check_tensors(records.column(column.field.name))
-            except (ValueError, pa.ArrowException) as error:
-                raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
-        return records
+            column.check_tensors(records.column(column.field.name))
+        except (ValueError, pa.ArrowException) as error:
+            raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
+    return records
 
 
 def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:
@@ -222,15 +277,18 @@ def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> 
 
 
 def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:
-    return ProtocolError(f"The attributes {batch.attributes} do not match the batch's compression ({codec}).")
+    return ProtocolError(
+        f"The attributes {batch.attributes} do not match the batch's compression ({codec}) or its topic."
+    )
 
 
-def _count_nodes_and_buffers(types: list[pa.DataType]) -> tuple[int, int]:
-    """Returns the number of field nodes and of buffers in an IPC message with columns of these types.
+@lru_cache(maxsize=1024)
+def _count_nodes_and_buffers(schema: LogSchema, attributes: int) -> tuple[int, int]:
+    """Returns the number of field nodes and of buffers in an IPC message with the given layout.
 
     The numbers are fixed, because a log schema has no dictionaries and no view types.
     """
-    nodes, buffers, remaining = 0, 0, list(types)
+    nodes, buffers, remaining = 0, 0, list(schema.stored(attributes).types)
     while remaining:
         kind = remaining.pop()
         nodes += 1
@@ -278,7 +336,8 @@ def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
     """
     view = memoryview(data).cast("B")
     batches, start = [], 0
-    for header, length, header_length in unpack_headers(entries):
+    for entry in parse_valid_entries(entries):
+        header, length, header_length = entry.header(), entry.length, entry.header_length
         metadata, body = bytes(view[start : start + header_length]), view[start + header_length : start + length]
         start += length
         if start > len(view) or not ipc.matches_crc(metadata, body, header.crc):

@@ -35,7 +35,6 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import msgspec
-import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -53,12 +52,21 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
     UnknownLeaderEpoch,
+    UnknownSchemaVersion,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIMESTAMP, BatchHeader
-from rayqueue.format.batches import batch_header
+from rayqueue.format.batch_header import (
+    LOG_APPEND_TIME,
+    NO_PRODUCER,
+    NO_TIMESTAMP,
+    OPTIONAL_COLUMNS,
+    BatchHeader,
+    BatchLayout,
+    parse_entries,
+)
 from rayqueue.format.checkpoint import ANY_OFFSET
 from rayqueue.format.ipc import LogBatch
+from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import NEVER_MS, LogSlice
 from rayqueue.protocol.controller import AlterPartition, Endpoint, LogEnd, Resignation, ResignReason
 from rayqueue.protocol.metrics import Traffic
@@ -78,7 +86,6 @@ from rayqueue.server.replication.isr import UNKNOWN_OFFSET, FollowerState, Follo
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
 from rayqueue.server.replication.producer_quota import Origin
 from rayqueue.server.replication.producer_state import ProducerStateManager
-from rayqueue.server.storage.cleaner import KeyColumns
 from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
 from rayqueue.server.storage.retention import Expiry, find_expired
 
@@ -103,16 +110,11 @@ FETCH_ERROR_REPORT_DELAY_S = 2.0
 
 
 class TopicMetadata(msgspec.Struct, frozen=True):
-    """The immutable properties and the counters of a topic, which its partitions share.
-
-    Attributes:
-        key_columns: The columns that compaction uses, or None if the topic has no key.
-    """
+    """The identity, the schema and the counters of a topic, which its partitions share."""
 
     name: str
     topic_id: bytes
-    schema: pa.Schema
-    key_columns: KeyColumns | None
+    schemas: SchemaHistory
     validator: LogValidator
     traffic: Traffic = msgspec.field(default_factory=Traffic)
 
@@ -245,6 +247,7 @@ class Partition:
         self.high_watermark = 0
         self.producers = ProducerStateManager()
         self.pending: list[PendingBatch] = []
+        self._optional_columns = 0  # Those of the last batch in `pending`.
         self.recent_batches: dict[int, LogSlice] = {}
         self.consumers: dict[SubscribedConsumer, None] = {}
         self.suspect = ""
@@ -366,6 +369,16 @@ class Partition:
 
     # Appending as the leader
 
+    def optional_columns(self, batch: ProduceBatch, size: int) -> int:
+        """Returns the optional columns with which the next batch of a typed topic should be stored.
+
+        They include those of the batch before it, so a segment starts only when a further column comes into use.
+        """
+        if not self.pending:
+            self._optional_columns = 0 if self.log is None else self.log.optional_columns(size)
+        self._optional_columns |= batch.attributes & OPTIONAL_COLUMNS
+        return self._optional_columns
+
     def write_pending(self) -> None:
         """Assigns offsets to the validated batches, and appends them with one write."""
         log, leader = self.log, self.leader
@@ -400,7 +413,7 @@ class Partition:
                     duplicate.timestamp,
                 )
             else:
-                header = self._new_header(batch, next_offset, wall_ms)
+                header = self._new_header(batch, validated.layout, next_offset, wall_ms)
                 self.producers.append(header, wall_ms, old_end)
                 batches.append(validated.to_log_batch(header))
                 decompressed_size += validated.decompressed_size
@@ -408,7 +421,9 @@ class Partition:
                 next_offset = end_offset
             if self.config.message_timestamp_type != "LogAppendTime":
                 timestamp = NO_TIMESTAMP
-            request.results[pending.index] = ProduceResult(base_offset, timestamp)
+            request.results[pending.index] = ProduceResult(
+                base_offset, timestamp, schema_version=self.topic.schemas.latest
+            )
             queue = self._awaiting_commit if request.acks == ACKS_ALL else self._awaiting_flush
             queue.append((end_offset, request, pending.index))
         del self.pending[:taken]
@@ -448,8 +463,9 @@ class Partition:
         required = self.config.min_insync_replicas
         return f"Partition {self} has {len(leader.isr)} in-sync replicas, but min.insync.replicas is {required}."
 
-    def _new_header(self, batch: ProduceBatch, base_offset: int, wall_ms: int) -> BatchHeader:
-        attributes, min_timestamp, max_timestamp = batch.attributes, batch.min_timestamp, batch.max_timestamp
+    def _new_header(self, batch: ProduceBatch, layout: BatchLayout, base_offset: int, wall_ms: int) -> BatchHeader:
+        attributes = batch.attributes | layout.attributes
+        min_timestamp, max_timestamp = batch.min_timestamp, batch.max_timestamp
         if self.config.message_timestamp_type == "LogAppendTime":
             attributes, min_timestamp, max_timestamp = attributes | LOG_APPEND_TIME, wall_ms, wall_ms
         return BatchHeader(
@@ -464,6 +480,7 @@ class Partition:
             max_timestamp=max_timestamp,
             attributes=attributes,
             crc=0,
+            schema_version=layout.schema_version,
         )
 
     def _stream_new_batches(
@@ -739,6 +756,14 @@ class Partition:
             # could otherwise receive a record but never the tombstone that deletes it.
             self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
             return
+        for batch in batches:
+            if batch.header.schema_version > self.topic.schemas.latest:
+                # The leader has applied a schema change before this replica. The retry follows the metadata.
+                version = batch.header.schema_version
+                self.fetch_failed(
+                    UnknownSchemaVersion(f"This replica has not learned of schema version {version} yet.")
+                )
+                return
         if batches:
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
@@ -1453,7 +1478,7 @@ class Partition:
     def _recover(self, config: TopicConfig, unclean: bool, wall_ms: int) -> tuple[Log, ProducerStateManager]:
         """Opens the log. This runs on the write pool."""
         directory = self.directory
-        log = Log.open(self._context.files, directory, self.topic.schema, config, marker_path(directory), unclean)
+        log = Log.open(self._context.files, directory, self.topic.schemas, config, marker_path(directory), unclean)
         try:
             log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
             if config.flush_messages == 1:
@@ -1535,7 +1560,7 @@ def _load_producers(log: Log, wall_ms: int) -> ProducerStateManager:
         except CorruptRecord as error:
             logger.warning("Ignored a producer snapshot in %s: %s", log.directory, error)
     for entries in log.entries_from(offset):
-        for entry in entries:
-            header = batch_header(entry)
+        for entry in parse_entries(entries.tobytes()):
+            header = entry.header()
             producers.append(header, wall_ms, header.last_offset + 1)
     return producers

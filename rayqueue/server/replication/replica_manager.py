@@ -31,7 +31,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import COMPRESSION_MASK
 from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.schemas import deserialize_schema
+from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
 from rayqueue.net.connection import Connector
 from rayqueue.net.framing import Buffer
@@ -46,6 +46,7 @@ from rayqueue.server.coordination.metadata import (
     Record,
     RemoveTopicRecord,
     ReplicaActorRecord,
+    SchemaRecord,
     SettingsRecord,
     Topic,
 )
@@ -54,14 +55,15 @@ from rayqueue.server.replication.controller_channel import CallController, Contr
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
 from rayqueue.server.replication.partition import Assignment, DelayedProduce, Partition, PendingBatch, TopicMetadata
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
-from rayqueue.server.storage.cleaner import LogCleaner, key_columns, needs_cleaning
+from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
 from rayqueue.server.storage.log import Log, delete_log, marker_path
 from rayqueue.server.storage.retention import find_expired
 
 logger = logging.getLogger(__name__)
 
 # The loop validates this many bytes of a request itself, because a thread switch would cost more than the work. Larger
-# requests go to the validation pool. So do compressed batches, whose size does not show how much work they are.
+# requests go to the validation pool. So do compressed batches, whose size does not show how much work they are,
+# and batches that must be converted from an older schema version.
 MAX_INLINE_VALIDATION_BYTES = 4 << 20
 BATCHES_PER_STEP = 32  # A request with more batches is validated in several turns of its connection.
 
@@ -76,6 +78,9 @@ MAX_TOPIC_NAME_IN_PATH = 150
 _LOG_NAME = re.compile(
     r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine|\.unwritten)?"
 )
+
+# A batch with its message, and with the optional columns that it should get.
+_DeferredValidation = tuple[Partition, PendingBatch, Buffer, int]
 
 
 def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
@@ -227,7 +232,7 @@ class ReplicaManager:
         context = self.context
         wall_ms = int(context.wall_clock() * 1000)
         inline_bytes = 0
-        deferred: list[tuple[Partition, PendingBatch, Buffer]] = []
+        deferred: list[_DeferredValidation] = []
         for index, batch in enumerate(batches):
             if index and not index % BATCHES_PER_STEP:
                 yield
@@ -238,11 +243,16 @@ class ReplicaManager:
                     raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
                 pending = PendingBatch(request, index, batch, None)
                 inline_bytes += len(data[index])
-                if inline_bytes > MAX_INLINE_VALIDATION_BYTES or batch.attributes & COMPRESSION_MASK:
-                    deferred.append((partition, pending, data[index]))
+                columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
+                if (
+                    inline_bytes > MAX_INLINE_VALIDATION_BYTES
+                    or batch.attributes & COMPRESSION_MASK
+                    or batch.schema_version < partition.topic.schemas.latest
+                ):
+                    deferred.append((partition, pending, data[index], columns))
                 else:
                     pending.validated = partition.topic.validator.validate(
-                        batch, data[index], partition.config, wall_ms
+                        batch, data[index], partition.config, wall_ms, columns
                     )
                     context.defer(context.writes, partition.write_pending)
                 partition.pending.append(pending)
@@ -255,7 +265,7 @@ class ReplicaManager:
 
     async def _validate_on_pool(
         self,
-        deferred: list[tuple[Partition, PendingBatch, Buffer]],
+        deferred: list[_DeferredValidation],
         wall_ms: int,
         on_written: Callable[[], None] | None,
     ) -> None:
@@ -263,7 +273,9 @@ class ReplicaManager:
         context = self.context
         decompressed_bytes = 0
 
-        def validate(partition: Partition, pending: PendingBatch, data: Buffer) -> ValidatedBatch | RayQueueError:
+        def validate(
+            partition: Partition, pending: PendingBatch, data: Buffer, columns: int
+        ) -> ValidatedBatch | RayQueueError:
             nonlocal decompressed_bytes
             try:
                 size = declared_decompressed_size(data)
@@ -273,13 +285,13 @@ class ReplicaManager:
                         "decompression. Send fewer batches in one request."
                     )
                 decompressed_bytes += size  # A batch that turns out to be invalid has caused the same work.
-                return partition.topic.validator.validate(pending.batch, data, partition.config, wall_ms)
+                return partition.topic.validator.validate(pending.batch, data, partition.config, wall_ms, columns)
             except RayQueueError as error:
                 return error.with_traceback(None)
 
-        for partition, pending, data in deferred:
+        for partition, pending, data, columns in deferred:
             pending.validated = await context.loop.run_in_executor(
-                context.validation_pool, validate, partition, pending, data
+                context.validation_pool, validate, partition, pending, data, columns
             )
             context.defer(context.writes, partition.write_pending)
         if on_written is not None:
@@ -333,11 +345,18 @@ class ReplicaManager:
             return
         self._update_throttle(state.reassignment_throttle)
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
+        if affects_all or any(isinstance(one, SchemaRecord) for one in records):
+            self._update_schemas(state)
         keys = self._all_keys(state) if affects_all else self._changed_keys(state, records)
         # The latest change comes first, so that a failover does not wait for the creation of a large topic.
         self._state, self._unapplied = state, dict.fromkeys(keys) | self._unapplied
         if self._next_metadata_step is None:
             self._apply_next_partitions()
+
+    def _update_schemas(self, state: ClusterState) -> None:
+        for topic_id, topic in self._topics.items():
+            if (stored := state.topics_by_id.get(topic_id)) is not None:
+                topic.schemas.update(stored.schema)
 
     def _apply_next_partitions(self) -> None:
         state, self._next_metadata_step = self._state, None
@@ -427,12 +446,11 @@ class ReplicaManager:
 
     def _topic_metadata(self, topic: Topic) -> TopicMetadata:
         if topic.topic_id not in self._topics:
-            schema = deserialize_schema(topic.schema)
-            columns = key_columns(schema, topic.typed, topic.key_column)
+            schemas = SchemaHistory(topic.schema)
             # The operator's limits apply to clients, which cannot write to internal topics.
             limits = BrokerConfig.parse({}) if topic.name in INTERNAL_TOPICS else self.context.config
-            validator = LogValidator(schema, columns.key if columns else "", limits)
-            self._topics[topic.topic_id] = TopicMetadata(topic.name, topic.topic_id, schema, columns, validator)
+            validator = LogValidator(schemas, limits)
+            self._topics[topic.topic_id] = TopicMetadata(topic.name, topic.topic_id, schemas, validator)
         return self._topics[topic.topic_id]
 
     def _opened(self, task: asyncio.Task[None]) -> None:
@@ -521,8 +539,8 @@ class ReplicaManager:
         context = self.context
         self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
         for partition in partitions:
-            log, columns, wall_ms = partition.log, partition.topic.key_columns, int(context.wall_clock() * 1000)
-            if log is None or columns is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
+            log, wall_ms = partition.log, int(context.wall_clock() * 1000)
+            if log is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
                 continue
             if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
                 continue
@@ -531,7 +549,6 @@ class ReplicaManager:
             clean = partial(
                 self._cleaner.clean,
                 log,
-                columns,
                 wall_ms,
                 partition.high_watermark,
                 producer_ids,

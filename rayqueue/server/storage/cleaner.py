@@ -12,6 +12,9 @@ A pass first builds a map from each key in the dirty part to its newest offset. 
 segments, oldest first, and `Log.replace_segments` swaps each group atomically. If the keys do not fit into the map, the
 pass covers a prefix of the dirty part and another pass follows.
 
+A group has one schema version, so compaction never converts the user's columns. The new segment has every optional
+column that one of the group's segments has.
+
 A tombstone is removed in two steps. The first pass gives its batch a delete horizon, `delete.retention.ms` in the
 future, and a pass after that time removes it (KIP-534). A leader also keeps the tombstones that a connected follower
 has yet to copy, because that follower would otherwise have to start again.
@@ -41,12 +44,13 @@ from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     CONTROL_BATCH,
     DELETE_HORIZON,
-    ENTRY_FIELDS,
+    LAYOUT_ATTRIBUTES,
     MAX_BATCH_OFFSETS,
     NO_PRODUCER,
     SPARSE_BATCH,
     BatchHeader,
-    unpack_headers,
+    BatchLayout,
+    parse_entries,
 )
 from rayqueue.format.batches import (
     Entries,
@@ -54,12 +58,13 @@ from rayqueue.format.batches import (
     check_crc,
     encode_batch,
     gap_batch,
-    int64_values,
+    offsets_of,
     read_columns,
-    sparse_schema,
     unpack_entries,
     with_offsets,
 )
+from rayqueue.format.column_types import boolean_array, validity, value_offsets
+from rayqueue.format.projection import layout_converter
 from rayqueue.format.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
 from rayqueue.server.storage.log import Log
 
@@ -79,27 +84,6 @@ Words = npt.NDArray[np.uint64]
 Flags = npt.NDArray[np.bool_]
 
 logger = logging.getLogger(__name__)
-
-
-class KeyColumns(NamedTuple):
-    """The columns that compaction reads.
-
-    Attributes:
-        key: The key column.
-        values: A record is a tombstone if all of these columns are null. Without any, there are no tombstones.
-    """
-
-    key: str
-    values: tuple[str, ...]
-
-
-def key_columns(schema: pa.Schema, typed: bool, key_column: str) -> KeyColumns | None:
-    """Returns the key and value columns of a topic with this log schema, or None if its records have no key."""
-    if not typed:
-        return KeyColumns("key", ("value",))
-    if not key_column:
-        return None
-    return KeyColumns(key_column, tuple(name for name in schema.names[:-1] if name != key_column))
 
 
 # Deciding when to clean
@@ -151,7 +135,12 @@ def _group_segments(segments: Sequence[Segment], segment_bytes: int) -> list[lis
     size = 0
     for segment in segments:
         size += segment.size
-        if groups and size <= segment_bytes and segment.next_offset - groups[-1][0].base_offset <= MAX_BATCH_OFFSETS:
+        if (
+            groups
+            and size <= segment_bytes
+            and segment.next_offset - groups[-1][0].base_offset <= MAX_BATCH_OFFSETS
+            and segment.layout.schema_version == groups[-1][0].layout.schema_version
+        ):
             groups[-1].append(segment)
         else:
             groups.append([segment])
@@ -180,8 +169,10 @@ class KeyHashes(NamedTuple):
 
 
 def hash_keys(column: pa.Array, seed: tuple[int, int]) -> KeyHashes:
-    """Hashes a column of binary, string or fixed-width keys. `seed` consists of two 64-bit integers."""
-    data, starts, lengths = _key_bytes(column)
+    """Hashes a binary array of keys. `seed` consists of two 64-bit integers."""
+    bounds = value_offsets(column)
+    data = np.frombuffer(column.buffers()[2] or b"", np.uint8)[bounds[0] : bounds[-1]]
+    starts, lengths = bounds[:-1] - bounds[0], np.diff(bounds)
     # In order of length, the keys that have bytes at any given position are a suffix of the arrays.
     order = np.argsort(lengths, kind="stable")
     starts, lengths = starts[order], lengths[order]
@@ -196,7 +187,7 @@ def hash_keys(column: pa.Array, seed: tuple[int, int]) -> KeyHashes:
         low[first:] = _mix(low[first:] ^ word, *_HASH_MULTIPLIERS[1])
     inverse = np.empty(len(order), np.int64)
     inverse[order] = np.arange(len(order))
-    return KeyHashes(high[inverse], low[inverse], _is_valid(column))
+    return KeyHashes(high[inverse], low[inverse], validity(column))
 
 
 def _mix(value: Words, first: np.uint64, second: np.uint64) -> Words:
@@ -204,29 +195,6 @@ def _mix(value: Words, first: np.uint64, second: np.uint64) -> Words:
     value = (value ^ (value >> np.uint64(30))) * first
     value = (value ^ (value >> np.uint64(27))) * second
     return value ^ (value >> np.uint64(31))
-
-
-def _key_bytes(column: pa.Array) -> tuple[npt.NDArray[np.uint8], Offsets, Offsets]:
-    """Returns the concatenated keys, and the start and the length of each."""
-    kind, count, buffers = column.type, len(column), column.buffers()
-    if not count:
-        return np.empty(0, np.uint8), np.empty(0, np.int64), np.empty(0, np.int64)
-    is_large = pa.types.is_large_binary(kind) or pa.types.is_large_string(kind)
-    if is_large or pa.types.is_binary(kind) or pa.types.is_string(kind):
-        width = 8 if is_large else 4
-        offsets = np.frombuffer(buffers[1], f"<i{width}", count + 1, column.offset * width).astype(np.int64)
-        data = np.frombuffer(b"" if buffers[2] is None else buffers[2], np.uint8)
-        return data[offsets[0] : offsets[-1]], offsets[:-1] - offsets[0], np.diff(offsets)
-    width = kind.bit_width // 8
-    data = np.frombuffer(buffers[1], np.uint8, count * width, column.offset * width)
-    return data, np.arange(count, dtype=np.int64) * width, np.full(count, width, np.int64)
-
-
-def _is_valid(column: pa.Array) -> Flags:
-    if column.null_count in (0, len(column)):
-        return np.full(len(column), not column.null_count)
-    bits = np.unpackbits(np.frombuffer(column.buffers()[0], np.uint8), bitorder="little")
-    return bits[column.offset : column.offset + len(column)].astype(np.bool_)
 
 
 class OffsetMap:
@@ -315,7 +283,6 @@ class LogCleaner:
     def clean(
         self,
         log: Log,
-        key_columns: KeyColumns,
         now_ms: int,
         high_watermark: int,
         producer_ids: Collection[int] | None,
@@ -327,7 +294,6 @@ class LogCleaner:
 
         Args:
             log: The log.
-            key_columns: The topic's key and value columns.
             now_ms: The wall clock, in milliseconds since the epoch.
             high_watermark: Only records below this offset are considered.
             producer_ids: The producers whose last batch header must remain, so that a replica can rebuild their
@@ -340,7 +306,7 @@ class LogCleaner:
         """
         if not log.config.compacted:
             return False
-        cleaning = _Cleaning(self, log, key_columns, now_ms, high_watermark, producer_ids, tombstone_limit)
+        cleaning = _Cleaning(self, log, now_ms, high_watermark, producer_ids, tombstone_limit)
         try:
             cleaning.run()
         except (_Interrupted, OffsetOutOfRange):
@@ -401,7 +367,6 @@ class _Cleaning:
         self,
         cleaner: LogCleaner,
         log: Log,
-        columns: KeyColumns,
         now_ms: int,
         high_watermark: int,
         producer_ids: Collection[int] | None,
@@ -411,7 +376,6 @@ class _Cleaning:
         self._cleaner = cleaner
         self._log = log
         self._generation = log.generation
-        self._columns = columns
         self._now_ms = now_ms
         self._high_watermark = high_watermark
         self._producer_ids = producer_ids
@@ -498,35 +462,36 @@ class _Cleaning:
             found = log.with_segment(end - 1, read)
             assert found is not None
             self._cleaner.throttle(len(found.data))
-            yield self._decode_chunk(found, segment.sparse)
+            yield self._decode_chunk(found, segment)
             offset = found.next_offset
 
-    def _decode_chunk(self, found: LogSlice, sparse: int) -> _Chunk:
-        data, entries, columns = pa.py_buffer(found.data), unpack_entries(found.entries), self._columns
+    def _decode_chunk(self, found: LogSlice, segment: Segment) -> _Chunk:
+        data, entries = pa.py_buffer(found.data), unpack_entries(found.entries)
         first_position = int(entries["position"][0])
-        for entry in ENTRY_FIELDS.iter_unpack(found.entries):
-            check_crc(data, entry[2] - first_position, entry)
-        schema = sparse_schema(self._log.schema) if sparse else self._log.schema
-        names = [columns.key, *columns.values, *(schema.names[-1:] if sparse else [])]
+        for entry in parse_entries(found.entries):
+            check_crc(data, entry.position - first_position, entry)
+        schema = self._log.schemas.version(segment.layout.schema_version)
+        stored = schema.stored(segment.layout.attributes)
+        # Every batch has a timestamp column, from which its number of rows follows.
+        wanted = {*schema.key_columns, schema.tombstone_column, schema.names.timestamp}
+        indices = [index for index, name in enumerate(stored.names) if name in wanted]
+        if segment.sparse:
+            indices.append(len(stored) - 1)
         try:
-            table = read_columns(data, schema, sorted(map(schema.get_field_index, names))).read_all()
+            batches = list(read_columns(data, stored, indices))
         except (pa.ArrowException, OSError) as error:
             message = f"Failed to decode the batches from offset {found.base_offset}: {error}"
             raise CorruptRecord(message, offset=found.base_offset) from error
-        key_arrays = table.column(columns.key).chunks
-        counts = np.array([len(array) for array in key_arrays], np.int64)
+        counts = np.array([batch.num_rows for batch in batches], np.int64)
         starts = np.concatenate([[0], np.cumsum(counts)])
-        if sparse:
-            offsets = int64_values(pa.concat_arrays(table.column(schema.names[-1]).chunks))
+        rows = pa.concat_batches(batches)
+        if segment.sparse:
+            offsets = offsets_of(rows)
         else:
             offsets = np.repeat(entries["base_offset"] - starts[:-1], counts) + np.arange(starts[-1])
-        keys = hash_keys(pa.concat_arrays(key_arrays), self._cleaner.seed)
-        values = [table.column(name) for name in columns.values]
-        is_tombstone = keys.has_key & (bool(values) and all(column.null_count for column in values))
+        keys = hash_keys(schema.record_keys(rows), self._cleaner.seed)
+        is_tombstone = keys.has_key & schema.tombstones(rows)
         is_tombstone &= offsets != self._high_watermark - 1  # A later pass starts the horizon of the last record.
-        for column in values:
-            if is_tombstone.any():
-                is_tombstone &= ~np.concatenate([_is_valid(array) for array in column.chunks])
         return _Chunk(entries, data, starts, offsets, keys, is_tombstone)
 
     def _decide(self, chunk: _Chunk) -> _Decision:
@@ -556,8 +521,12 @@ class _Cleaning:
             self._decide(one).changed for one in self._read_chunks(first, first.base_offset)
         ):
             return
+        attributes = SPARSE_BATCH
+        for segment in group:
+            attributes |= segment.layout.attributes
+        layout = BatchLayout(first.layout.schema_version, attributes)
         with self._locked(group):
-            writer = SegmentWriter(log.files, log.directory, first.base_offset, log.schema, SPARSE_BATCH)
+            writer = SegmentWriter(log.files, log.directory, first.base_offset, log.schemas.stored(layout), layout)
         try:
             writer.segment.created_ms = max(segment.created_ms for segment in group)
             horizon = self._write_group(group, writer)
@@ -572,43 +541,47 @@ class _Cleaning:
 
     def _write_group(self, group: list[Segment], writer: SegmentWriter) -> int:
         """Writes the batches that remain, and returns the tombstone horizon of the removed records."""
-        horizon = 0
+        horizon, layout = 0, writer.segment.layout
         gap: BatchHeader | None = None
 
         def end_gap() -> None:
             nonlocal gap
             if gap is not None:
-                schema = self._log.schema
-                writer.add(gap_batch(schema, gap.base_offset, gap.last_offset, gap.leader_epoch, gap.max_timestamp))
+                schema, offsets = self._log.schemas.stored(layout), (gap.base_offset, gap.last_offset)
+                writer.add(gap_batch(schema, layout, *offsets, gap.leader_epoch, gap.max_timestamp))
                 gap = None
 
         for segment in group:
             for chunk in self._read_chunks(segment, segment.base_offset):
                 decision, size, position = self._decide(chunk), writer.segment.size, 0
                 horizon = max(horizon, decision.tombstone_horizon)
-                for row, (header, length, header_length) in enumerate(unpack_headers(chunk.entries.tobytes())):
+                for row, entry in enumerate(parse_entries(chunk.entries.tobytes())):
+                    header = entry.header()
                     if not decision.remove[row]:
                         end_gap()
-                        message = chunk.data.slice(position, length)
-                        writer.add(self._clean_batch(header, message, header_length, chunk, decision, row))
+                        message = chunk.data.slice(position, entry.length)
+                        writer.add(self._clean_batch(header, message, layout, chunk, decision, row))
                     elif gap is not None and gap.leader_epoch == header.leader_epoch:
                         gap.last_offset = header.last_offset
                         gap.max_timestamp = max(gap.max_timestamp, header.max_timestamp)
                     else:
                         end_gap()
                         gap = header
-                    position += length
+                    position += entry.length
                 self._cleaner.throttle(writer.segment.size - size)
         end_gap()
         return horizon
 
     def _clean_batch(
-        self, header: BatchHeader, message: pa.Buffer, header_length: int, chunk: _Chunk, decision: _Decision, row: int
+        self, header: BatchHeader, message: pa.Buffer, layout: BatchLayout, chunk: _Chunk, decision: _Decision, row: int
     ) -> ipc.LogBatch:
-        """Returns the sparse batch with the remaining records of one batch."""
+        """Returns the remaining records of one batch, in the layout of the new segment."""
         rows = slice(chunk.starts[row], chunk.starts[row + 1])
         keep, offsets = decision.keep[rows], chunk.offsets[rows]
-        was_sparse, keeps_all = header.attributes & SPARSE_BATCH, keep.all()
+        old_attributes = header.attributes & LAYOUT_ATTRIBUTES
+        was_sparse = old_attributes & SPARSE_BATCH
+        keeps_columns = old_attributes | SPARSE_BATCH == layout.attributes
+        keeps_all = keeps_columns and keep.all()
         if decision.set_horizon[row]:
             header.attributes |= DELETE_HORIZON
             header.min_timestamp = min(self._now_ms + self._log.config.delete_retention_ms, NEVER_MS)
@@ -616,13 +589,15 @@ class _Cleaning:
             header.attributes &= ~DELETE_HORIZON
             header.min_timestamp = header.max_timestamp  # The horizon replaced the original value.
         elif was_sparse and keeps_all:
-            return ipc.LogBatch(header, message.slice(0, header_length).to_pybytes(), message.slice(header_length))
-        header.attributes |= SPARSE_BATCH
+            whole = ipc.split_message(message)
+            return ipc.LogBatch(header, whole.header, whole.body)
+        header.attributes |= layout.attributes
         if keeps_all:
             whole = ipc.split_message(message)
             return ipc.to_log_batch(whole if was_sparse else with_offsets(whole, offsets), header)
-        schema = sparse_schema(self._log.schema) if was_sparse else self._log.schema
-        mask = pa.Array.from_buffers(pa.bool_(), len(keep), [None, pa.py_buffer(np.packbits(keep, bitorder="little"))])
-        records = pa.ipc.read_record_batch(message, schema).filter(mask)
+        schema = self._log.schemas.version(layout.schema_version)
+        records = pa.ipc.read_record_batch(message, schema.stored(old_attributes)).filter(boolean_array(keep))
+        if not keeps_columns:
+            records = layout_converter(schema, old_attributes, schema, layout.attributes).convert(records)
         remaining = encode_batch(records, _CODECS[header.attributes & COMPRESSION_MASK])
         return ipc.to_log_batch(remaining if was_sparse else with_offsets(remaining, offsets[keep]), header)

@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -22,14 +22,16 @@ from rayqueue._internal.files import OsFiles, read_at, replace_file, storage_err
 from rayqueue.errors import CorruptLog, StorageError
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
-    ENTRY_FIELDS,
     ENTRY_SIZE,
     MAX_BATCH_OFFSETS,
     SPARSE_BATCH,
     BatchHeader,
+    BatchLayout,
+    IndexEntry,
     entry_is_valid,
+    parse_entries,
 )
-from rayqueue.format.batches import gap_batch, is_sparse_schema, offsets_of, sparse_schema
+from rayqueue.format.batches import gap_batch, offsets_of
 from rayqueue.format.checkpoint import (
     CHECKPOINT_FILE,
     SNAPSHOT_SUFFIX,
@@ -41,7 +43,13 @@ from rayqueue.format.checkpoint import (
     read_checkpoint,
     write_checkpoint,
 )
-from rayqueue.format.schemas import DEFAULT_SCHEMA, deserialize_schema, serialize_schema
+from rayqueue.format.schemas import (
+    DEFAULT_SCHEMA,
+    deserialize_schema,
+    is_sparse_schema,
+    serialize_schema,
+    sparse_schema,
+)
 from rayqueue.format.segment import (
     DATA_SUFFIX,
     INDEX_SUFFIX,
@@ -157,10 +165,10 @@ class _SegmentFiles:
             # The length in a corrupt batch cannot be trusted. The index is more reliable than a search, which could
             # find a batch that is stored inside a record.
             entry = self.entries.get(position)
-            position = position + ENTRY_FIELDS.unpack(entry)[6] if entry else scanner.find_batch(position + 8)
+            position = position + entry.length if entry else scanner.find_batch(position + 8)
 
 
-def _read_index(path: str) -> tuple[dict[int, bytes], list[int]]:
+def _read_index(path: str) -> tuple[dict[int, IndexEntry], list[int]]:
     try:
         data = _files.read(path)
     except FileNotFoundError:
@@ -169,7 +177,8 @@ def _read_index(path: str) -> tuple[dict[int, bytes], list[int]]:
     for row in range(len(data) // ENTRY_SIZE):
         entry = data[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE]
         if entry_is_valid(entry):
-            entries[ENTRY_FIELDS.unpack(entry)[2]] = entry
+            (parsed,) = parse_entries(entry)
+            entries[parsed.position] = parsed
         else:
             corrupt_rows.append(row)
     return entries, corrupt_rows
@@ -308,7 +317,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         if isinstance(item, Problem) or not item.valid:
             message = item.message if isinstance(item, Problem) else "the batch does not match its CRC32C"
             report.problems.append(Problem(segment.path, item.position, offset, message))
-            report.next_offset = ENTRY_FIELDS.unpack(entry)[1] + 1 if entry else offset
+            report.next_offset = entry.last_offset + 1 if entry else offset
             report.batches += not isinstance(item, Problem)
             end, in_sequence = max(end, item.position + 1), entry is not None
             continue
@@ -316,7 +325,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         checks = (
             (in_sequence and header.base_offset != offset, f"the batch starts at offset {header.base_offset}"),
             (rows is None and segment.schema is not None, "the batch does not match the segment's schema"),
-            (entry is not None and entry != item.entry(), "the batch does not match its index entry"),
+            (entry is not None and [entry] != parse_entries(item.entry()), "the batch does not match its index entry"),
         )
         report.problems += [Problem(segment.path, item.position, offset, text) for failed, text in checks if failed]
         report.batches += 1
@@ -324,7 +333,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         report.next_offset, end, in_sequence = header.last_offset + 1, item.end, True
     report.closed = end < report.size and segment.scanner.ends_at(end)
     if segment.entries and max(segment.entries) >= end:
-        last = ENTRY_FIELDS.unpack(segment.entries[max(segment.entries)])[1]
+        last = segment.entries[max(segment.entries)].last_offset
         message = f"the data ends too early, because the index continues to offset {last}"
         report.problems.append(Problem(segment.path, end, report.next_offset, message))
     return report
@@ -342,7 +351,7 @@ class SalvagePlan:
         source: The directory with the corrupt files. It differs from `directory` after an interrupted salvage.
         original: The path at which the corrupt files are kept, or None if the directory is missing.
         checkpoint: The old checkpoint, or None if it is missing or corrupt.
-        schema: The topic's log schema, or None if no batch remains.
+        schemas: The schema for the layout of each batch that remains.
         start_offset: The start offset of the new log.
         end_offset: The end offset of the new log. It is above every offset that the files show to be assigned.
         records: The number of records in the valid batches.
@@ -354,7 +363,7 @@ class SalvagePlan:
     source: str
     original: str | None
     checkpoint: Checkpoint | None = None
-    schema: pa.Schema | None = None
+    schemas: dict[BatchLayout, pa.Schema] = field(default_factory=dict)
     start_offset: int = 0
     end_offset: int = 0
     records: int = 0
@@ -387,9 +396,9 @@ def plan_salvage(directory: str, min_end_offset: int = 0) -> SalvagePlan:
             assigned += [checkpoint.recovery_point, checkpoint.end_offset, checkpoint.high_watermark]
         for base in named_offsets(names, INDEX_SUFFIX):
             entries, _ = _read_index(offset_path(plan.source, base, INDEX_SUFFIX))
-            assigned.append(max((ENTRY_FIELDS.unpack(entry)[1] + 1 for entry in entries.values()), default=0))
+            assigned.append(max((entry.last_offset + 1 for entry in entries.values()), default=0))
 
-        end, sample = plan.start_offset, None
+        end, samples = plan.start_offset, dict[BatchLayout, ipc.LogBatch]()
         for item in _salvageable_batches(plan):
             header = item.batch.header
             if not item.valid:
@@ -401,14 +410,14 @@ def plan_salvage(directory: str, min_end_offset: int = 0) -> SalvagePlan:
                 plan.lost.append((end, header.base_offset - 1))
             plan.records += int.from_bytes(item.batch.metadata[ipc.ROWS_AT : ipc.ROWS_AT + 8], "little")
             plan.size += item.end - item.position
-            end, sample = header.last_offset + 1, sample or item.batch
+            end = header.last_offset + 1
+            samples.setdefault(header.layout, item.batch)
         plan.end_offset = max(end, *assigned)
         if plan.end_offset > end:
             plan.lost.append((end, plan.end_offset - 1))
-        if sample is None:
+        if not samples:
             plan.start_offset = plan.end_offset
-        else:
-            plan.schema = _find_schema(plan, sample)
+        plan.schemas = _find_schemas(plan, samples)
         return plan
 
 
@@ -448,21 +457,35 @@ def _salvageable_batches(plan: SalvagePlan) -> Iterator[ScannedBatch]:
                 yield item
 
 
-def _find_schema(plan: SalvagePlan, sample: ipc.LogBatch) -> pa.Schema:
-    """Returns the most common schema among the segments that fits a valid batch."""
-    candidates: Counter[bytes] = Counter({serialize_schema(DEFAULT_SCHEMA): 0})
+def _find_schemas(plan: SalvagePlan, samples: dict[BatchLayout, ipc.LogBatch]) -> dict[BatchLayout, pa.Schema]:
+    """Returns the schema of each layout. It is the most common one among the layout's segments that fits the sample."""
+    candidates: defaultdict[BatchLayout, Counter[bytes]] = defaultdict(Counter)
+    candidates[BatchLayout()][serialize_schema(DEFAULT_SCHEMA)] = 0
     for segment in _source_segments(plan):
-        if (schema := segment.schema) is not None and len(schema):
-            is_sparse = is_sparse_schema(schema)
-            candidates[serialize_schema(schema.remove(len(schema) - 1) if is_sparse else schema)] += 1
-    for serialized, _ in candidates.most_common():
-        schema = deserialize_schema(serialized)
-        if _decode(sample, sparse_schema(schema) if sample.header.attributes & SPARSE_BATCH else schema) is not None:
-            return schema
-    raise CorruptLog(
-        f"No segment in {plan.source} has a valid schema. Restore the start of a segment from another partition of "
-        "the same topic."
-    )
+        first = next((item for item in segment.walk() if not isinstance(item, Problem) and item.valid), None)
+        layouts = [first.batch.header.layout] if first else [entry.layout for entry in segment.entries.values()]
+        if (schema := segment.schema) is not None and len(schema) and layouts:
+            dense = schema.remove(len(schema) - 1) if is_sparse_schema(schema) else schema
+            candidates[_dense(layouts[0])][serialize_schema(dense)] += 1
+    schemas = {}
+    for layout, sample in samples.items():
+        for serialized, _ in candidates[_dense(layout)].most_common():
+            schema = deserialize_schema(serialized)
+            schema = sparse_schema(schema) if layout.attributes & SPARSE_BATCH else schema
+            if _decode(sample, schema) is not None:
+                schemas[layout] = schema
+                break
+        else:
+            raise CorruptLog(
+                f"No segment in {plan.source} has a valid schema for the batch at offset {sample.header.base_offset}, "
+                f"which has schema version {layout.schema_version}. Restore the start of its segment from a segment "
+                "with the same columns in another partition of the topic."
+            )
+    return schemas
+
+
+def _dense(layout: BatchLayout) -> BatchLayout:
+    return BatchLayout(layout.schema_version, layout.attributes & ~SPARSE_BATCH)
 
 
 def salvage(plan: SalvagePlan) -> None:
@@ -502,17 +525,16 @@ def salvage(plan: SalvagePlan) -> None:
 def _write_segments(plan: SalvagePlan, staging: str) -> list[tuple[int, int]]:
     """Writes the valid batches and the gap batches between them, and returns the leader epochs of the new log."""
     known = plan.checkpoint.leader_epochs if plan.checkpoint else []
-    if plan.schema is None:
+    if not plan.schemas:
         return [(known[-1][0], plan.start_offset - 1)] if known else []
     epochs = [pair for pair in known if pair[1] < plan.start_offset]
     boundaries = set(named_offsets(os.listdir(plan.source), DATA_SUFFIX))
     writer: SegmentWriter | None = None
-    for batch in _with_gaps(plan, plan.schema, known):
+    for batch, schema in _with_gaps(plan, known):
         header = batch.header
-        sparse = header.attributes & SPARSE_BATCH
-        if writer is None or writer.segment.sparse != sparse or header.base_offset in boundaries:
+        if writer is None or writer.segment.layout != header.layout or header.base_offset in boundaries:
             _finish_segment(writer)
-            writer = SegmentWriter(_files, staging, header.base_offset, plan.schema, sparse)
+            writer = SegmentWriter(_files, staging, header.base_offset, schema, header.layout)
         writer.add(batch)
         if not epochs or header.leader_epoch > epochs[-1][0]:
             epochs.append((header.leader_epoch, header.base_offset))
@@ -527,22 +549,25 @@ def _finish_segment(writer: SegmentWriter | None) -> None:
             _files.replace(temporary, path)
 
 
-def _with_gaps(plan: SalvagePlan, schema: pa.Schema, epochs: list[tuple[int, int]]) -> Iterator[ipc.LogBatch]:
-    """Yields the valid batches, and gap batches for all other offsets of the new log."""
+def _with_gaps(plan: SalvagePlan, epochs: list[tuple[int, int]]) -> Iterator[tuple[ipc.LogBatch, pa.Schema]]:
+    """Yields the valid batches, and gap batches for all other offsets of the new log, each with its schema."""
 
-    def gaps(start: int, end: int, epoch: int, timestamp: int) -> Iterator[ipc.LogBatch]:
+    def gaps(start: int, end: int, epoch: int, neighbour: BatchHeader) -> Iterator[tuple[ipc.LogBatch, pa.Schema]]:
+        layout = BatchLayout(neighbour.schema_version, neighbour.layout.attributes | SPARSE_BATCH)
+        schema = plan.schemas[neighbour.layout]
+        schema = schema if neighbour.attributes & SPARSE_BATCH else sparse_schema(schema)
         # A gap keeps the leader epochs that the checkpoint knows, so that consumers do not detect a truncation.
         while start < end:
             epoch = max([epoch, *(known for known, first in epochs if first <= start)])
             stop = min([end, start + MAX_BATCH_OFFSETS, *(first for _, first in epochs if first > start)])
-            yield gap_batch(schema, start, stop - 1, epoch, timestamp)
+            yield gap_batch(schema, layout, start, stop - 1, epoch, neighbour.max_timestamp), schema
             start = stop
 
-    offset, epoch, timestamp = plan.start_offset, 0, 0
+    offset, epoch = plan.start_offset, 0
     for item in _salvageable_batches(plan):
         if item.valid:
             header = item.batch.header
-            yield from gaps(offset, header.base_offset, epoch, header.max_timestamp)
-            yield item.batch
-            offset, epoch, timestamp = header.last_offset + 1, header.leader_epoch, header.max_timestamp
-    yield from gaps(offset, plan.end_offset, epoch, timestamp)
+            yield from gaps(offset, header.base_offset, epoch, header)
+            yield item.batch, plan.schemas[header.layout]
+            offset, epoch = header.last_offset + 1, header.leader_epoch
+    yield from gaps(offset, plan.end_offset, epoch, header)

@@ -15,7 +15,7 @@ Files
                                         marker that shows that the log exists. Until the first write, its name
                                         ends with `.unwritten`. A log without a marker counts as lost.
 
-    .arrow: an Arrow IPC stream                  .index: 80 bytes for each batch (`format.batch_header`)
+    .arrow: an Arrow IPC stream                  .index: 96 bytes for each batch (`format.batch_header`)
     +-----------------------------------+
     | schema                            |        +---------------------------------------------+
     +-----------------------------------+ <----- | offsets, position, length, header, own CRC  |
@@ -31,6 +31,7 @@ Files
 Invariants
 ----------
 * Every segment has at least one batch, and every batch starts at the offset after the previous one.
+* All batches of a segment have the same schema version and the same columns. Another layout starts a new segment.
 * The index is a cache. It is written after the data, and it is rebuilt if it is missing or corrupt.
 * Consumers map data files, so a data file never loses bytes that were published. Index files are never mapped.
 * The checkpoint is durable before segments are deleted or truncated. Any other missing record is therefore a loss.
@@ -64,20 +65,29 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format import checkpoint as checkpoints
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import ENTRY_FIELDS, NO_TIMESTAMP, SPARSE_BATCH, pack_entry, unpack_headers
+from rayqueue.format.batch_header import (
+    ENTRY_SIZE,
+    LAYOUT_ATTRIBUTES,
+    NO_TIMESTAMP,
+    OPTIONAL_COLUMNS,
+    BatchLayout,
+    pack_entry,
+    parse_valid_entries,
+)
 from rayqueue.format.batches import (
     Entries,
     Offsets,
     check_crc,
-    decode,
     gap_batch,
     int64_values,
     is_gap,
-    sparse_schema,
     unpack_entries,
 )
 from rayqueue.format.checkpoint import ANY_OFFSET, Checkpoint, marker_path
 from rayqueue.format.ipc import LogBatch
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.projection import read_batches
+from rayqueue.format.schemas import serialize_schema
 from rayqueue.format.segment import (
     CorruptIndex,
     InvalidMessage,
@@ -85,7 +95,6 @@ from rayqueue.format.segment import (
     Segment,
     SegmentWriter,
     SplitPoints,
-    schema_message,
 )
 from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
@@ -150,7 +159,7 @@ class Log:
         self,
         files: FileSystem,
         directory: str,
-        schema: pa.Schema,
+        schemas: SchemaHistory,
         config: TopicConfig,
         marker: str,
         recovered: RecoveredLog,
@@ -158,7 +167,7 @@ class Log:
         checkpoint = recovered.checkpoint or Checkpoint()
         self.files = files
         self.directory = directory
-        self.schema = schema
+        self.schemas = schemas
         self.config = config
         self.max_segment_bytes = sys.maxsize
         self.segments = tuple(recovered.segments)
@@ -188,14 +197,14 @@ class Log:
 
     @classmethod
     def open(
-        cls, files: FileSystem, directory: str, schema: pa.Schema, config: TopicConfig, marker: str, unclean: bool
+        cls, files: FileSystem, directory: str, schemas: SchemaHistory, config: TopicConfig, marker: str, unclean: bool
     ) -> Log:
         """Recovers the log in a directory. The directory of a new log is created by the first append.
 
         Args:
             files: The file system.
             directory: The log's directory.
-            schema: The topic's log schema.
+            schemas: The versions of the topic's schema. The owner adds a version before it appends a batch with it.
             config: The topic's settings.
             marker: The path of the log's marker. See `marker_path`.
             unclean: Whether unsynced data may have been lost since this log was last opened successfully. Otherwise
@@ -207,7 +216,7 @@ class Log:
             StorageError: The files cannot be read or written, for example because the disk is full.
         """
         try:
-            return cls(files, directory, schema, config, marker, recover(files, directory, schema, marker, unclean))
+            return cls(files, directory, schemas, config, marker, recover(files, directory, schemas, marker, unclean))
         except OSError as error:
             raise StorageError(f"Failed to open the log in {directory}: {error}") from error
 
@@ -281,13 +290,13 @@ class Log:
                     raise OffsetOutOfRange(f"Cannot append a batch with offset {header.base_offset} at {offset}.")
                 if length % 8:
                     raise CorruptRecord(f"A message has {length} bytes, but Arrow requires a multiple of 8.")
-                sparse = header.attributes & SPARSE_BATCH
-                if segment is None or segment.sparse != sparse or position + length > max_size:
+                layout = BatchLayout(header.schema_version, header.attributes & LAYOUT_ATTRIBUTES)
+                if segment is None or segment.layout != layout or position + length > max_size:
                     if segment is not None and pieces:
                         writes.append((segment, pieces, entries, position, offset))
-                    segment = Segment(self.files, self.directory, offset, sparse)
+                    segment = Segment(self.files, self.directory, offset, layout)
                     segment.created_ms = now_ms
-                    pieces, entries = [schema_message(self.schema, sparse)], b""
+                    pieces, entries = [serialize_schema(self.schemas.stored(layout))], b""
                     position = len(pieces[0])
                 if not epochs or header.leader_epoch > epochs[-1][0]:
                     epochs = [*epochs, (header.leader_epoch, offset)]
@@ -321,6 +330,13 @@ class Log:
             if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
                 self._write_index(segment)
         return entries if len(writes) == 1 else b""
+
+    def optional_columns(self, size: int) -> int:
+        """Returns the optional columns that a batch of `size` bytes needs in order to continue the active segment."""
+        segment = self.active_segment
+        if segment is None or segment.size + size > min(self.config.segment_bytes, self.max_segment_bytes):
+            return 0
+        return segment.layout.attributes & OPTIONAL_COLUMNS
 
     def _create_checkpoint(self, end_offset: int, now_ms: int) -> None:
         """Writes the first checkpoint and the marker without an fsync, so that recovery notices missing files."""
@@ -663,10 +679,17 @@ class Log:
         found = self.read(offset, max_bytes, limit)
         if found is None or found.base_offset == offset:
             return found
-        header = unpack_headers(found.entries[: ENTRY_FIELDS.size])[0][0]
+        header = parse_valid_entries(found.entries[:ENTRY_SIZE])[0].header()
         if not is_gap(header):
             return found
-        gap = gap_batch(self.schema, offset, header.last_offset, header.leader_epoch, header.max_timestamp)
+        gap = gap_batch(
+            self.schemas.stored(header.layout),
+            header.layout,
+            offset,
+            header.last_offset,
+            header.leader_epoch,
+            header.max_timestamp,
+        )
         data = b"".join((gap.metadata, gap.body))
         entry = pack_entry(gap.header, 0, len(data), len(gap.metadata))
         return LogSlice(entry, data, offset, header.last_offset + 1, len(data))
@@ -680,7 +703,7 @@ class Log:
         """
         found = self.read(offset, 0, self.end_offset)
         if found is not None:
-            check_crc(pa.py_buffer(found.data), 0, ENTRY_FIELDS.unpack(found.entries))
+            check_crc(pa.py_buffer(found.data), 0, parse_valid_entries(found.entries)[0])
 
     def entries_from(self, offset: int) -> Iterator[Entries]:
         """Yields the index entries from the batch that contains `offset` to the current end, in non-empty blocks."""
@@ -794,8 +817,9 @@ class Log:
         """Returns the offsets and the timestamps of the records in the batch that contains `offset`."""
         found = segment.read(offset, 0, segment.next_offset)
         assert found is not None
-        columns = sparse_schema(self.schema).names[-2:] if segment.sparse else self.schema.names[-1:]
-        (batch,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), self.schema, columns)
+        schema = self.schemas.version(segment.layout.schema_version)
+        columns = (schema.names.timestamp,)
+        (batch,) = read_batches(found.data, unpack_entries(found.entries), self.schemas, schema, columns)
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))
 
@@ -940,7 +964,8 @@ class Log:
         """Copies a closed segment to temporary files, from the batch with this offset and position on."""
         try:
             with contextlib.ExitStack() as on_error:
-                writer = SegmentWriter(self.files, self.directory, base_offset, self.schema, segment.sparse)
+                schema = self.schemas.stored(segment.layout)
+                writer = SegmentWriter(self.files, self.directory, base_offset, schema, segment.layout)
                 on_error.callback(writer.discard)
                 writer.segment.created_ms = segment.created_ms
                 for scanned in segment.scanner(segment.size).valid_batches(position, base_offset):

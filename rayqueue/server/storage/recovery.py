@@ -28,8 +28,15 @@ import pyarrow as pa
 from rayqueue._internal.files import RESOURCE_ERRORS, TEMPORARY_SUFFIX, FileSystem
 from rayqueue.errors import CorruptLog
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import ENTRY_SIZE, NO_TIMESTAMP, SPARSE_BATCH, count_valid_entries
-from rayqueue.format.batches import Entries, sparse_schema, unpack_entries
+from rayqueue.format.batch_header import (
+    ENTRY_SIZE,
+    NO_TIMESTAMP,
+    BatchLayout,
+    IndexEntry,
+    count_valid_entries,
+    parse_entries,
+)
+from rayqueue.format.batches import Entries, unpack_entries
 from rayqueue.format.checkpoint import (
     ANY_OFFSET,
     Checkpoint,
@@ -41,6 +48,8 @@ from rayqueue.format.checkpoint import (
     remove_snapshots_above,
     write_checkpoint,
 )
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.schema_changes import UNTYPED_VERSION
 from rayqueue.format.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
 
 DROPPED_SUFFIX = ".dropped-"
@@ -84,7 +93,7 @@ class _ScannedSegment:
     lost_writes: bool
 
 
-def recover(files: FileSystem, directory: str, schema: pa.Schema, marker: str, unclean: bool) -> RecoveredLog:
+def recover(files: FileSystem, directory: str, schemas: SchemaHistory, marker: str, unclean: bool) -> RecoveredLog:
     """Recovers the log in a directory. `Log.open` describes the arguments.
 
     Raises:
@@ -92,14 +101,14 @@ def recover(files: FileSystem, directory: str, schema: pa.Schema, marker: str, u
         UnsupportedVersion: A file has an unknown version. Nothing was changed.
         OSError: A file cannot be read or written. Recovery can be repeated.
     """
-    return _Recovery(files, directory, schema, marker, unclean).run()
+    return _Recovery(files, directory, schemas, marker, unclean).run()
 
 
 class _Recovery:
-    def __init__(self, files: FileSystem, directory: str, schema: pa.Schema, marker: str, unclean: bool) -> None:
+    def __init__(self, files: FileSystem, directory: str, schemas: SchemaHistory, marker: str, unclean: bool) -> None:
         self._files = files
         self._directory = directory
-        self._schema = schema
+        self._schemas = schemas
         self._marker = marker
         self._unclean = unclean
         self._stored = self._read_checkpoint()
@@ -187,7 +196,7 @@ class _Recovery:
         return end
 
     def _scan_segment(self, base: int) -> _ScannedSegment:
-        segment = Segment(self._files, self._directory, base)
+        segment = Segment(self._files, self._directory, base, BatchLayout())
         file_size = self._files.size(segment.data_path) or 0
         index_size = self._files.size(segment.index_path) or 0
         scanner = segment.scanner(file_size)
@@ -196,14 +205,16 @@ class _Recovery:
         problem = None
         try:
             if last is None:
-                segment.size, segment.sparse = self._read_schema(scanner)
+                schema, segment.size = scanner.schema()
             else:
-                self._check_version(scanner, int(last["position"]))
-                segment.size = int(last["position"]) + int(last["length"])
-                segment.next_offset = int(last["last_offset"]) + 1
-                segment.sparse = int(last["attributes"]) & SPARSE_BATCH
+                self._check_version(scanner, last.position)
+                segment.size, segment.next_offset = last.position + last.length, last.last_offset + 1
+                segment.layout = last.layout
             for scanned in scanner.valid_batches(segment.size, segment.next_offset):
                 header = scanned.batch.header
+                if last is None and not entries:
+                    self._check_schema(schema, header.layout)
+                    segment.layout = header.layout
                 entries.append(scanned.entry())
                 segment.size, segment.next_offset = scanned.end, header.last_offset + 1
                 if not self._leader_epochs or header.leader_epoch > self._leader_epochs[-1][0]:
@@ -223,7 +234,7 @@ class _Recovery:
             segment.index = (trusted, rebuilt)
         return _ScannedSegment(segment, file_size, index_size != segment.index[0] * ENTRY_SIZE, problem, lost_writes)
 
-    def _read_index(self, segment: Segment, index_size: int, file_size: int) -> tuple[int, np.void | None, bytes]:
+    def _read_index(self, segment: Segment, index_size: int, file_size: int) -> tuple[int, IndexEntry | None, bytes]:
         """Returns the number of index entries that need no verification, the last of them, and the rest of the file.
 
         If the whole segment is below the recovery point, only its last entry is read. A reader that later finds a
@@ -242,19 +253,19 @@ class _Recovery:
             return 0, None, b""
         last = trusted_prefix(self._files.read(segment.index_path, (count - 1) * ENTRY_SIZE, ENTRY_SIZE))
         if len(last):
-            return count, last[0], b""
+            return count, parse_entries(last.tobytes())[0], b""
         data = self._files.read(segment.index_path)
         trusted = trusted_prefix(data)
-        return len(trusted), trusted[-1] if len(trusted) else None, data[trusted.nbytes :]
+        return len(trusted), parse_entries(trusted[-1:].tobytes())[0] if len(trusted) else None, data[trusted.nbytes :]
 
-    def _read_schema(self, scanner: SegmentScanner) -> tuple[int, int]:
-        """Returns the position of the first batch and the value of `Segment.sparse`."""
-        schema, position = scanner.schema()
-        if schema.equals(self._schema):
-            return position, 0
-        if schema.equals(sparse_schema(self._schema)):
-            return position, SPARSE_BATCH
-        raise InvalidMessage("the schema is not the topic's schema")
+    def _check_schema(self, schema: pa.Schema, layout: BatchLayout) -> None:
+        """Compares the schema at the start of a segment with the one that its first batch names."""
+        if layout.schema_version > self._schemas.latest > UNTYPED_VERSION:
+            return  # The metadata lacks a change, which is no evidence against the files.
+        if self._schemas.definition.typed != (layout.schema_version != UNTYPED_VERSION) or not schema.equals(
+            self._schemas.stored(layout)
+        ):
+            raise InvalidMessage("the schema is not the topic's schema")
 
     @staticmethod
     def _check_version(scanner: SegmentScanner, position: int) -> None:
