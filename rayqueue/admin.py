@@ -42,6 +42,7 @@ __all__ = [
     "NewTopic",
     "PartitionDescription",
     "PartitionReassignment",
+    "SchemaVersion",
     "TopicDescription",
 ]
 

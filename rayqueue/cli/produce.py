@@ -140,10 +140,10 @@ def produce(
         raise click.UsageError("--key-separator cannot be used with --input-format json.")
     settings = connection.settings()
 
-    from rayqueue.format.log_schema import field_tree
     from rayqueue.client.network.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
+    from rayqueue.format.log_schema import field_tree
     from rayqueue.producer import Producer
 
     with closing(MetadataClient(AdminConfig.parse(settings))) as client:

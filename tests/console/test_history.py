@@ -9,6 +9,7 @@ from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.console.history import DURATION_MS, Series
 from rayqueue.console.sampler import ProgressMeter
 from rayqueue.console.timeline import MAX_EVENTS, Timeline
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, TopicRecord
 
 
@@ -33,7 +34,7 @@ def test_timeline_combines_partitions_and_is_bounded() -> None:
         state.replay_all(records)
         timeline.on_metadata(state, records, is_snapshot, 0)
 
-    apply([TopicRecord("clicks", b"id", b"", False, ""), *partitions], is_snapshot=True)
+    apply([TopicRecord("clicks", b"id", UNTYPED), *partitions], is_snapshot=True)
     assert not timeline.flush()
     for partition in partitions[:3]:
         apply([replace(partition, leader=1, isr=[1])])

@@ -23,7 +23,8 @@ from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
 from rayqueue.format.batch_header import BatchHeader
 from rayqueue.format.ipc import split_message, wire_crc
-from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.format.schema_changes import UNTYPED
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.net import framing
 from rayqueue.producer import BaseProducer
 from rayqueue.protocol.api import HANDSHAKE, HandshakeResponse, Identity, encode
@@ -109,9 +110,7 @@ class Cluster:
                 PartitionInfo(number, 0 if p.leader else -1, p.leader_epoch, [0], [0], p.leader or "", 1, "")
                 for number, p in enumerate(self.partitions)
             ]
-            topic = TopicInfo(
-                TOPIC, self.topic_id, serialize_schema(DEFAULT_SCHEMA), False, "", self.topic_config, partitions
-            )
+            topic = TopicInfo(TOPIC, self.topic_id, UNTYPED, self.topic_config, partitions)
             return MetadataResponse("cluster", 0, [], "", 0, 0, [topic] if partitions else [])
         results = [self._append(host, *batch) for batch in zip(request.batches, messages, strict=True)]
         return ProduceResponse(results) if request.acks else None

@@ -19,7 +19,8 @@ from rayqueue.cli.formatting import format_json, table_records
 from rayqueue.cli.json_input import parse_rows
 from rayqueue.client.values.coercion import RowValidator, TableConverter
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schemas import leaf_types, typed_log_schema
+from rayqueue.format.schemas import leaf_types
+from tests.schemas import typed_schema
 
 
 def integers(low: int, high: int) -> st.SearchStrategy[int]:
@@ -141,7 +142,7 @@ def to_datetime(value: date) -> datetime:
 
 
 def batch_of(data: Any, schema: pa.Schema) -> pa.Array:
-    return TableConverter(schema, "t", typed=True).convert(data, 0)["x"]
+    return TableConverter(schema, "t").convert(data, 0)["x"]
 
 
 def as_rows(column: pa.Array, schema: pa.Schema) -> pa.Array:
@@ -171,7 +172,7 @@ def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
 
 
 def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:
-    stored = convert(column, typed_log_schema(pa.schema([("x", kind)])))
+    stored = convert(column, typed_schema(pa.schema([("x", kind)])))
     stored.validate(full=True)
     assert stored.type == kind
     for sent, stored_value in zip(column.to_pylist(), stored.to_pylist(), strict=True):
@@ -227,4 +228,4 @@ def test_time_outside_the_range_of_python_survives_json(kind: pa.DataType, data:
     # A time of day in the same column is then also printed as a number.
     both = pa.struct([("far", kind), ("clock", pa.time32("s"))])
     column = pa.array([{"far": data.draw(integers(-largest, largest) | st.just(3_000_000)), "clock": 1}], both)
-    assert as_json(column, typed_log_schema(pa.schema([("x", both)]))).equals(column)
+    assert as_json(column, typed_schema(pa.schema([("x", both)]))).equals(column)

@@ -15,6 +15,7 @@ from rayqueue import errors
 from rayqueue.config.clients import AdminConfig
 from rayqueue.data.connection import MetadataClient
 from rayqueue.format.batches import decode, unpack_entries
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.protocol.replica import (
@@ -103,7 +104,7 @@ class Reader:
         message, buffers = self.connection.receive()
         parts = FETCH.decode_response(message).parts
         for part, data in zip(parts, buffers, strict=False):
-            for batch in decode(data, unpack_entries(part.entries), DEFAULT_SCHEMA):
+            for batch in decode(data, unpack_entries(part.entries), UNTYPED_SCHEMA):
                 self.values += batch.column("value").to_pylist()
         return parts
 

@@ -18,6 +18,7 @@ from rayqueue.protocol import controller, groups, replica
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
+from rayqueue.server.replication import log_validator
 from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
 from rayqueue.server.replication.fetch_session import MAX_SUBSCRIPTIONS_PER_PARTITION
 from rayqueue.server.replication.log_validator import LogValidator
@@ -209,8 +210,8 @@ def test_request_can_decompress_only_a_limited_size(wire: WireClient, topic: Top
 
 
 def test_batch_that_conceals_its_compression_is_not_decompressed(wire: WireClient, topic: TopicInfo, monkeypatch):
-    decode, decoded = LogValidator._decode, []
-    monkeypatch.setattr(LogValidator, "_decode", lambda *args: decoded.append(args) or decode(*args))
+    decode, decoded = log_validator._decode, []
+    monkeypatch.setattr(log_validator, "_decode", lambda *args: decoded.append(args) or decode(*args))
     assert (
         error_of(produce(wire.connect(topic), compressed(topic, [bytes(1000)], attributes=0))) is errors.ProtocolError
     )

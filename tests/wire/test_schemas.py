@@ -6,6 +6,7 @@ import random
 import struct
 from collections import Counter
 
+import msgspec
 import pyarrow as pa
 import pytest
 
@@ -14,7 +15,10 @@ from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS, SPARSE_BATCH, BatchLayout
 from rayqueue.format.batches import gap_batch
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.format.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
 from rayqueue.format.segment import _MAX_METADATA_BYTES
 from rayqueue.protocol.controller import CREATE_TOPICS, MAX_SCHEMA_BYTES, CreateTopicsRequest, TopicInfo, TopicSpec
@@ -146,21 +150,28 @@ def test_widest_schema_is_accepted_and_its_batches_can_be_recovered():
     columns = [(f"{number:0200}", pa.string()) for number in range(MAX_COLUMNS)]
     wide = serialize_schema(pa.schema(columns))
     assert len(wide) <= MAX_SCHEMA_BYTES
-    ArrowSchemas().log_schema(wide)
+    ArrowSchemas().first_columns(wide)
     # Each field has one node and at most three buffers, of 16 bytes each.
     assert MAX_SCHEMA_BYTES // ipc._MIN_FIELD_BYTES * 64 < 1 << 20 < _MAX_METADATA_BYTES
 
 
-def use_as_replica(schema: pa.Schema) -> None:
+def use_as_replica(definition: SchemaDefinition) -> None:
     """Performs the operations of a replica that depend on the schema."""
-    validator = LogValidator(schema, "", BrokerConfig.parse({"socket.request.max.bytes": 1 << 20}))
-    gap_batch(schema, 0, 0, 0, TIME)
+    history = SchemaHistory(definition)
+    schema, sparse = history.current.stored(), BatchLayout(1, SPARSE_BATCH | OPTIONAL_COLUMNS)
+    validator = LogValidator(history, BrokerConfig.parse({"socket.request.max.bytes": 1 << 20}))
+    gap_batch(history.stored(sparse), sparse, 0, 0, 0, TIME)
     if any(getattr(kind, "list_size", 0) > 1000 or "fixed_size_binary" in str(kind) for kind in schema.types):
         return  # A row could take gigabytes.
     columns = [*(pa.nulls(1, kind) for kind in schema.types[:-1]), pa.array([TIME], schema.types[-1])]
     batch = Batch(b"", pa.RecordBatch.from_arrays(columns, schema=schema).serialize())
     with pytest.raises((errors.RecordTooLarge, errors.SchemaMismatch)):  # The size check runs last.
-        validator.validate(batch.header(), batch.message, TopicConfig.parse({"max.message.bytes": 1}), TIME)
+        validator.validate(
+            msgspec.structs.replace(batch.header(), schema_version=1),
+            batch.message,
+            TopicConfig.parse({"max.message.bytes": 1}),
+            TIME,
+        )
 
 
 SEEDS = {
@@ -183,10 +194,10 @@ def test_every_mutation_is_rejected_or_usable(name: str, soak: int):
         for _ in range(rng.choice([1, 1, 2])):
             data[rng.randrange(len(data))] = rng.choice([0, 1, 128, 255, rng.randrange(27), rng.randrange(256)])
         try:
-            accepted[schemas.log_schema(bytes(data))] += 1
+            accepted[schemas.first_columns(bytes(data))] += 1
         except errors.SchemaMismatch:
             continue
-    for log_schema in accepted:
-        schemas.columns(log_schema)
-        use_as_replica(deserialize_schema(log_schema))
+    for columns in accepted:
+        schemas.columns(SchemaDefinition(columns))
+        use_as_replica(SchemaDefinition(columns))
     assert len(accepted) > 20 and accepted.total() < 2500 * soak

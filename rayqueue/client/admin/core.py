@@ -33,7 +33,6 @@ from rayqueue.client.admin.descriptions import (
     OffsetReset,
     PartitionReassignment,
     TopicDescription,
-    user_schema,
 )
 from rayqueue.client.admin.schema_changes import SchemaEdit, SchemaVersion, describe_versions, plan_changes, same_type
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
@@ -766,7 +765,12 @@ def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, st
     kept = {name: topic.configs[name] for name in topic.overrides if name in topic.configs and name not in removed}
     TopicConfig.parse(kept | changed)
     if changed.get("partition.by"):
-        _check_column(changed["partition.by"], user_schema(topic), "partition.by", ConfigError)
+        _check_column(
+            changed["partition.by"],
+            field_tree(topic.schema).columns() if topic.typed else None,
+            "partition.by",
+            ConfigError,
+        )
     return {**changed, **dict.fromkeys(removed)}
 
 

@@ -190,7 +190,9 @@ class ProducerTopic:
         self._partition_field = next(
             (one.id for one in self.schema.root.children if one.name == self.partition_column), None
         )
-        self._needs_tombstone_partition = "compact" in settings.get("cleanup.policy", "") and self.partition_column not in (
+        self._needs_tombstone_partition = "compact" in settings.get(
+            "cleanup.policy", ""
+        ) and self.partition_column not in (
             None,
             info.key_column,
         )

@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, unpack_headers
+from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, IndexEntry, parse_valid_entries
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
@@ -307,8 +307,8 @@ class Checker:
 def decode_records(entries: bytes, data: Any) -> dict[int, KeyValue]:
     """Returns the records of consecutive batches by offset. Raises `CorruptRecord` if a CRC does not match."""
     records: dict[int, KeyValue] = {}
-    batches = decode(pa.py_buffer(data), unpack_entries(entries), DEFAULT_SCHEMA)
-    for (header, _, _), batch in zip(unpack_headers(entries), batches, strict=True):
+    batches = decode(pa.py_buffer(data), unpack_entries(entries), UNTYPED_SCHEMA)
+    for header, batch in zip(map(IndexEntry.header, parse_valid_entries(entries)), batches, strict=True):
         is_sparse = header.attributes & SPARSE_BATCH
         offsets = batch["offset"].to_pylist() if is_sparse else range(header.base_offset, header.last_offset + 1)
         pairs = zip(batch.column(0).to_pylist(), batch.column(1).to_pylist(), strict=True)

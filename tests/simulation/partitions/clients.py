@@ -18,7 +18,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, unpack_headers
+from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, parse_valid_entries
 from rayqueue.format.batches import encode_batch
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
@@ -265,7 +265,7 @@ class Consumer(Client):
 
     def _consume(self, part: rpc.FetchPart, data: Any) -> None:
         records = decode_records(part.entries, data)
-        end = unpack_headers(part.entries)[-1][0].last_offset + 1
+        end = parse_valid_entries(part.entries)[-1].last_offset + 1
         assert end > self.offset, f"{self.name} went back from offset {self.offset} to {end}."
         self._checker.consumed(self.index, self.offset, end, records)
         self.offset, self._highest_offset_read = end, max(end, self._highest_offset_read)

@@ -16,7 +16,9 @@ import pytest
 
 from rayqueue.client.values.coercion import RowValidator, TableConverter, exact_array
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, typed_log_schema
+from rayqueue.format.log_schema import UNTYPED_SCHEMA, LogSchema
+from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from tests.schemas import typed_schema
 
 # Python values
 
@@ -123,14 +125,14 @@ def test_a_naive_timestamp_of_pandas_is_utc() -> None:
 )
 def test_a_buffer_in_a_row_is_copied_with_its_items(value: Any, kind: pa.DataType, stored: Any) -> None:
     schema = pa.schema([("x", kind)])
-    row, _ = RowValidator(typed_log_schema(schema), "t").validate({"x": value})
+    row, _ = RowValidator(typed_schema(schema), "t").validate({"x": value})
     value[0] = 0
-    assert RowValidator(typed_log_schema(schema), "t").to_columns([row])[0].to_pylist() == [stored]
+    assert RowValidator(typed_schema(schema), "t").to_columns([row])[0].to_pylist() == [stored]
 
 
 # Rows
 
-SCHEMA = typed_log_schema(
+SCHEMA = typed_schema(
     pa.schema(
         [
             pa.field("name", pa.string(), nullable=False),
@@ -205,12 +207,12 @@ def test_a_row_is_a_dict() -> None:
 # Tables
 
 USER = pa.schema([pa.field("name", pa.string(), nullable=False), ("delay", pa.int32()), ("speed", pa.float32())])
-TYPED = typed_log_schema(USER)
+TYPED = typed_schema(USER)
 NOW = 1_700_000_000_000
 
 
-def convert(data: Any, schema: pa.Schema = TYPED, key_column: str | None = None) -> pa.RecordBatch:
-    return TableConverter(schema, "t", typed=schema is not DEFAULT_SCHEMA).convert(data, NOW, key_column)
+def convert(data: Any, schema: LogSchema = TYPED, key_column: str | None = None) -> pa.RecordBatch:
+    return TableConverter(schema, "t").convert(data, NOW, key_column)
 
 
 VIEWS = pa.DictionaryArray.from_arrays(
@@ -272,10 +274,10 @@ def test_a_dataframe_of_a_consumer_can_be_produced_with_its_headers() -> None:
     table = pa.table({"value": [b"1", b"2", b"3", b"4"], "headers": pa.array(headers, HEADERS_TYPE)})
     frame = table.to_pandas()
     frame.at[3, "headers"] = math.nan  # A merge leaves such values.
-    assert convert(frame, DEFAULT_SCHEMA).column("headers").to_pylist() == headers
+    assert convert(frame, UNTYPED_SCHEMA).column("headers").to_pylist() == headers
     frame.at[3, "headers"] = 5
     with pytest.raises(SchemaMismatch):
-        convert(frame, DEFAULT_SCHEMA)
+        convert(frame, UNTYPED_SCHEMA)
 
 
 def test_arrow_stream_is_accepted() -> None:
@@ -326,7 +328,7 @@ def test_lossless_casts_are_applied() -> None:
 def test_tensors_are_lists(row: pa.DataType) -> None:
     array = np.arange(24).reshape(4, 2, 3)
     tensors = pa.chunked_array([pa.FixedShapeTensorArray.from_numpy_ndarray(array), array_of_nulls(2, 3)])
-    batch = convert(pa.table({"x": tensors.slice(1)}), typed_log_schema(pa.schema([("x", row)])))
+    batch = convert(pa.table({"x": tensors.slice(1)}), typed_schema(pa.schema([("x", row)])))
     assert batch.column("x").to_pylist() == [*array[1:].tolist(), None]
 
 
@@ -338,7 +340,7 @@ def array_of_nulls(*shape: int) -> pa.Array:
 def test_nat_in_a_tensor_is_rejected() -> None:
     times = pa.array([[1, -(2**63)]], pa.list_(pa.timestamp("ms"), 2))  # NumPy's NaT
     tensors = pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.timestamp("ms"), [2]), times)
-    topic = typed_log_schema(pa.schema([("x", pa.list_(pa.timestamp("ms")))]))
+    topic = typed_schema(pa.schema([("x", pa.list_(pa.timestamp("ms")))]))
     assert convert(pa.table({"x": tensors.slice(1)}), topic).num_rows == 0
     with pytest.raises(SchemaMismatch):
         convert(pa.table({"x": tensors}), topic)
@@ -354,7 +356,7 @@ def test_nat_in_a_tensor_is_rejected() -> None:
     ],
 )
 def test_nested_nulls_convert_to_any_type(rows: list[Any], kind: pa.DataType) -> None:
-    batch = convert(pa.table({"x": rows}), typed_log_schema(pa.schema([("x", kind)])))
+    batch = convert(pa.table({"x": rows}), typed_schema(pa.schema([("x", kind)])))
     assert batch.column("x").to_pylist() == rows
 
 
@@ -372,13 +374,13 @@ def test_missing_columns_become_null_or_are_rejected() -> None:
 
 def test_columns_of_a_consumed_table_are_ignored() -> None:
     table = pa.table({"value": [b"v"], "topic": ["x"], "partition": [3], "offset": [9], "timestamp_type": [0]})
-    assert convert(table, DEFAULT_SCHEMA).column("value").to_pylist() == [b"v"]
+    assert convert(table, UNTYPED_SCHEMA).column("value").to_pylist() == [b"v"]
 
 
 def test_duplicate_columns_are_rejected() -> None:
     table = pa.Table.from_arrays([pa.array([b"a"])] * 2, names=["value", "value"])
     with pytest.raises(SchemaMismatch):
-        convert(table, DEFAULT_SCHEMA)
+        convert(table, UNTYPED_SCHEMA)
 
 
 def test_untyped_tables_have_value_and_text_is_bytes() -> None:
@@ -390,14 +392,14 @@ def test_untyped_tables_have_value_and_text_is_bytes() -> None:
     assert batch.column("key").to_pylist() == [b"k", None]
     assert batch.column("headers").to_pylist() == [[("h", b"1")], [("a", b"")]]
     with pytest.raises(SchemaMismatch):
-        convert([{"carrier": "UA"}], DEFAULT_SCHEMA)
+        convert([{"carrier": "UA"}], UNTYPED_SCHEMA)
     with pytest.raises(SchemaMismatch):
-        convert([{"carrier": "UA", "value": b""}], DEFAULT_SCHEMA)
+        convert([{"carrier": "UA", "value": b""}], UNTYPED_SCHEMA)
 
 
 def test_text_headers_are_accepted() -> None:
     headers = pa.array([[("a", "b")]], pa.map_(pa.string(), pa.string()))
-    batch = convert(pa.table({"value": [b"v"], "headers": headers}), DEFAULT_SCHEMA)
+    batch = convert(pa.table({"value": [b"v"], "headers": headers}), UNTYPED_SCHEMA)
     assert batch.column("headers").type == HEADERS_TYPE
     assert batch.column("headers").to_pylist() == [[("a", b"b")]]
 
@@ -405,15 +407,15 @@ def test_text_headers_are_accepted() -> None:
 def test_key_column_of_an_untyped_topic() -> None:
     rows = [{"value": "v", "carrier": "UA", "n": 1}, {"value": "w", "carrier": None, "n": 2}]
     table = pa.Table.from_pylist(rows)
-    assert convert(table.drop_columns("n"), DEFAULT_SCHEMA, "carrier").column("key").to_pylist() == [b"UA", None]
-    keys = convert(table.drop_columns("carrier"), DEFAULT_SCHEMA, "n").column("key").to_pylist()
+    assert convert(table.drop_columns("n"), UNTYPED_SCHEMA, "carrier").column("key").to_pylist() == [b"UA", None]
+    keys = convert(table.drop_columns("carrier"), UNTYPED_SCHEMA, "n").column("key").to_pylist()
     assert keys == [b"\0" * 7 + b"\1", b"\0" * 7 + b"\2"]
     both = table.select(["value", "carrier"]).append_column("key", pa.array([b"x", b"y"]))
     with pytest.raises(SchemaMismatch):
-        convert(both, DEFAULT_SCHEMA, "carrier")
+        convert(both, UNTYPED_SCHEMA, "carrier")
     for wrong in ("nothing", ["value"]):
         with pytest.raises(SchemaMismatch):
-            convert(table, DEFAULT_SCHEMA, wrong)  # type: ignore[arg-type]
+            convert(table, UNTYPED_SCHEMA, wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -427,12 +429,12 @@ def test_key_column_of_an_untyped_topic() -> None:
     ids=["ms", "log", "us, naive is UTC", "datetime"],
 )
 def test_timestamps_are_milliseconds_and_nulls_are_now(column: pa.Array) -> None:
-    batch = convert(pa.table({"value": [b"a", b"b"], "timestamp": column}), DEFAULT_SCHEMA)
+    batch = convert(pa.table({"value": [b"a", b"b"], "timestamp": column}), UNTYPED_SCHEMA)
     assert batch.column("timestamp").cast(pa.int64()).to_pylist() == [NOW + 5, NOW]
 
 
 def convert_column(data: Any, kind: pa.DataType) -> list[Any]:
-    return convert(data, typed_log_schema(pa.schema([("x", kind)]))).column("x").to_pylist()
+    return convert(data, typed_schema(pa.schema([("x", kind)]))).column("x").to_pylist()
 
 
 @pytest.mark.parametrize(
@@ -453,19 +455,19 @@ def test_index_is_written_if_the_topic_has_its_columns(index: pd.Index) -> None:
     frame = pd.DataFrame({"x": [1.0, 2.0]}, index=index)
     expected = pa.Table.from_pandas(frame, preserve_index=True)
     for data in (frame, expected):
-        batch = convert(data, typed_log_schema(expected.schema))
+        batch = convert(data, typed_schema(expected.schema))
         assert batch.select(expected.column_names).to_pylist() == expected.to_pylist()
 
 
 def test_table_that_lost_its_unnamed_range_index_is_rejected() -> None:
     frame = pd.DataFrame({"x": [1, 2]})
     with pytest.raises(SchemaMismatch):
-        convert(pa.Table.from_pandas(frame), typed_log_schema(pa.Schema.from_pandas(frame, preserve_index=True)))
+        convert(pa.Table.from_pandas(frame), typed_schema(pa.Schema.from_pandas(frame, preserve_index=True)))
 
 
 def test_index_can_be_the_key_column() -> None:
     frame = pd.DataFrame({"value": [b"v"]}, index=pd.Index(["k"], name="user"))
-    assert convert(frame, DEFAULT_SCHEMA, "user").column("key").to_pylist() == [b"k"]
+    assert convert(frame, UNTYPED_SCHEMA, "user").column("key").to_pylist() == [b"k"]
 
 
 @pytest.mark.parametrize(
@@ -495,7 +497,7 @@ def test_null_in_a_dictionary_is_rejected_by_a_required_column() -> None:
 
 def test_nat_is_rejected_by_a_required_column() -> None:
     with pytest.raises(SchemaMismatch):
-        RowValidator(typed_log_schema(pa.schema([pa.field("x", pa.timestamp("ms"), nullable=False)])), "t").validate(
+        RowValidator(typed_schema(pa.schema([pa.field("x", pa.timestamp("ms"), nullable=False)])), "t").validate(
             {"x": pd.NaT}
         )
 
@@ -503,7 +505,7 @@ def test_nat_is_rejected_by_a_required_column() -> None:
 def test_permuted_tensor_becomes_lists_in_its_logical_order() -> None:
     kind = pa.fixed_shape_tensor(pa.int8(), [2, 2], permutation=[1, 0])
     tensors = pa.ExtensionArray.from_storage(kind, pa.array([[1, 2, 3, 4]], kind.storage_type))
-    batch = convert(pa.table({"x": tensors}), typed_log_schema(pa.schema({"x": pa.list_(pa.list_(pa.int8()))})))
+    batch = convert(pa.table({"x": tensors}), typed_schema(pa.schema({"x": pa.list_(pa.list_(pa.int8()))})))
     assert batch["x"].to_pylist() == [[[1, 3], [2, 4]]]
 
 
@@ -541,7 +543,7 @@ def test_row_is_copied_deeply() -> None:
     ints = pa.list_(pa.int64())
     lists = {"list": [0], "array": np.zeros(1, np.int64), "series": pd.Series([0]), "deque": deque([0])}
     kinds = {"struct": pa.struct({"a": ints}), "map": pa.map_(pa.string(), ints), "ragged": pa.list_(ints)}
-    validator = RowValidator(typed_log_schema(pa.schema(kinds | dict.fromkeys([*lists, "iterator"], ints))), "t")
+    validator = RowValidator(typed_schema(pa.schema(kinds | dict.fromkeys([*lists, "iterator"], ints))), "t")
     inner, ragged = [0], np.empty(1, object)
     ragged[0] = inner
     row = {"struct": {"a": inner}, "map": [("a", inner)], "ragged": ragged, "iterator": iter([0])} | lists
@@ -555,13 +557,13 @@ def test_row_is_copied_deeply() -> None:
 @pytest.mark.parametrize("dtype", ["int64", "Int64", "int64[pyarrow]", "category", "object"])
 def test_dataframe_is_copied(dtype: str) -> None:
     frame = pd.DataFrame({"x": [1, 9]}, dtype=dtype)
-    batch = convert(frame, typed_log_schema(pa.schema({"x": pa.int64()})))
+    batch = convert(frame, typed_schema(pa.schema({"x": pa.int64()})))
     frame.loc[0, "x"] = 9
     assert batch["x"].to_pylist() == [1, 9]
 
 
 def test_numpy_arrays_are_copied_and_arrow_data_is_not() -> None:
-    values, schema = np.array([1, 2]), typed_log_schema(pa.schema({"x": pa.int64()}))
+    values, schema = np.array([1, 2]), typed_schema(pa.schema({"x": pa.int64()}))
     copied, shared = convert({"x": values}, schema), convert(pa.record_batch({"x": values}), schema)
     values[0] = 9
     assert (copied["x"].to_pylist(), shared["x"].to_pylist()) == ([1, 2], [9, 2])

@@ -17,6 +17,7 @@ from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import pack_entry
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol import replica
 from rayqueue.protocol.api import Empty
@@ -99,7 +100,7 @@ class Cluster:
             PartitionInfo(number, leader.port, self.epoch, [], [], leader.host, leader.port, "", [follower])
             for number in range(self.partitions)
         ]
-        topic = TopicInfo("t", b"id", b"", False, "", {}, infos)
+        topic = TopicInfo("t", b"id", UNTYPED, {}, infos)
         transport.respond(correlation_id, MetadataResponse("cluster", self.epoch, [], "", 0, 0, [topic]))
 
     def _serve(self, transport: FakeTransport, correlation_id: int, request: Any) -> None:
@@ -365,10 +366,10 @@ def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, so
 
 @pytest.mark.parametrize("size", [20, 100_000], ids=["small batches", "Arrow"])
 def test_decoding_stops_before_a_corrupt_batch_and_at_a_new_leader_epoch(size: int):
-    layout = TopicLayout(TopicInfo("t", b"id", b"", False, "", {}, []))
+    layout = TopicLayout(TopicInfo("t", b"id", UNTYPED, {}, []))
 
     def offsets(fetch: CompletedFetch, offset: int) -> list[int]:
-        decoded = fetch.decode(offset, layout, 0, 1 << 30, None, Deserializers(None, None))
+        decoded = fetch.decode(offset, layout, 0, 1 << 30, layout.message_columns, Deserializers(None, None))
         return [message.offset for message in decoded.messages(0, len(decoded.offsets))]
 
     fetch = CompletedFetch(*stored(range(0, 12, 3), corrupt_at=6, size=size), 0, True)

@@ -8,6 +8,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.client.consumer.membership import MemberState
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
@@ -95,7 +96,7 @@ def test_initial_partitions_are_those_of_the_first_subscription():
 
     def subscribe(pattern: str, **counts: int) -> dict[str, int]:
         for name, count in counts.items():
-            client.metadata.topics[name] = TopicInfo(name, name.encode(), b"", False, "", {}, [None] * count)
+            client.metadata.topics[name] = TopicInfo(name, name.encode(), UNTYPED, {}, [None] * count)
         client.membership.subscribe([], {pattern: list(counts)})
         client.run_due()
         (subscription,) = client.heartbeats[-1].subscriptions

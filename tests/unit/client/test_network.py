@@ -21,6 +21,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import METADATA, Endpoint, MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import FETCH, LOCATE_DATA, DataDirectory, ListOffsetsResponse, OffsetResult
@@ -43,7 +44,7 @@ def network() -> Iterator[FakeNetwork]:
 def broker(index: int = 1, leader_port: int = 10, topic_id: bytes = b"t", partitions: int = 1) -> Any:
     """Returns a server that responds with one topic."""
     infos = [PartitionInfo(number, 0, index, [0], [0], "host", leader_port, "") for number in range(partitions)]
-    response = MetadataResponse("cluster", index, [], "", 0, 0, [TopicInfo("t", topic_id, b"", False, "", {}, infos)])
+    response = MetadataResponse("cluster", index, [], "", 0, 0, [TopicInfo("t", topic_id, UNTYPED, {}, infos)])
     return lambda transport, correlation_id, _: transport.respond(correlation_id, response)
 
 

@@ -19,7 +19,8 @@ from rayqueue.client.values.serialization import (
     to_bytes,
 )
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schemas import HEADERS_TYPE
 
 
 @pytest.mark.parametrize(
@@ -99,5 +100,5 @@ def test_split_keeps_all_rows_and_bounds_the_size() -> None:
 
 def test_slice_is_encoded_without_the_other_rows() -> None:
     table = pa.table({"key": [b"k"] * 200_000, "value": [b"v"] * 200_000})
-    piece = TableConverter(DEFAULT_SCHEMA, "t", typed=False).convert(table, 0).slice(150_000, 1000)
+    piece = TableConverter(UNTYPED_SCHEMA, "t").convert(table, 0).slice(150_000, 1000)
     assert encode_batch(piece, "none")[0].size < 1.1 * piece.nbytes + 1000

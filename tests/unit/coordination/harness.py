@@ -8,6 +8,7 @@ from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
@@ -57,13 +58,13 @@ TIMEOUTS = SessionTimeouts()
 class FakeSchemas:
     """Treats a schema as comma-separated column names. A name that ends with `!` cannot be hashed."""
 
-    def log_schema(self, user_schema: bytes) -> bytes:
+    def first_columns(self, user_schema: bytes) -> bytes:
         if user_schema == b"bad":
             raise SchemaMismatch("The schema is invalid.")
-        return user_schema or b"key,value"
+        return user_schema
 
-    def columns(self, log_schema: bytes) -> dict[str, bool]:
-        return {name.rstrip("!"): not name.endswith("!") for name in log_schema.decode().split(",")}
+    def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
+        return {name.rstrip("!"): not name.endswith("!") for name in schema.first_columns.decode().split(",")}
 
 
 def dump(state: ClusterState) -> dict[str, Any]:

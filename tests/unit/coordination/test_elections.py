@@ -17,6 +17,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
     AlterPartition,
@@ -709,7 +710,7 @@ def test_partition_with_fenced_last_isr_member_is_described_as_without_leader() 
 def test_replica_that_is_out_of_sync_is_compared_if_all_others_have_lost_their_logs() -> None:
     partition = PartitionRecord(b"id", 0, [0, 1, 2], 0, isr=[0, 1], elr=[], leader=0, leader_epoch=0, partition_epoch=0)
     state = ClusterState()
-    state.replay_all([TopicRecord("t", b"id", b"", False, ""), partition])
+    state.replay_all([TopicRecord("t", b"id", UNTYPED), partition])
     for broker_id in (0, 1):
         state.replay(on_restart_without_log(state, state.partition(b"id", 0), broker_id))
     result = state.partition(b"id", 0)

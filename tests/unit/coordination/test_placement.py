@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from rayqueue.errors import (
     InvalidReplicationFactor,
 )
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
     AlterConfigRequest,
@@ -26,7 +27,7 @@ from rayqueue.server.coordination.metadata import (
     decode_record,
 )
 from rayqueue.server.coordination.placement import Location, ReplicaPlacer, plan_rebalance
-from tests.unit.coordination.harness import OK, Harness, create, dump, spec
+from tests.unit.coordination.harness import Harness, create, dump, spec
 
 # --- Replicas ---
 
@@ -75,7 +76,7 @@ def test_replica_actors_are_balanced(broker_count: int, pool: int, factor: int, 
 @given(brokers, st.integers(0, 30), st.integers(1, 30))
 def test_new_partitions_go_to_least_loaded_brokers(shape: list[tuple[int, int]], on_first: int, added: int) -> None:
     state = cluster_of(shape)
-    state.replay(TopicRecord("t", b"t" * 16, b"", False, OK))
+    state.replay(TopicRecord("t", b"t" * 16, UNTYPED))
     for number in range(on_first):
         state.replay(PartitionRecord(b"t" * 16, number, [0], 0, [0], [], 0, 0, 0))
     placement = ReplicaPlacer(state)
@@ -109,7 +110,7 @@ def test_leaders_of_failed_broker_are_spread(nodes: int, factor: int, partitions
 
 def test_placement_counts_preferred_leaders() -> None:
     state = cluster_of([(0, 1), (1, 1)])
-    state.replay(TopicRecord("t", b"t" * 16, b"", False, OK))
+    state.replay(TopicRecord("t", b"t" * 16, UNTYPED))
     for number in range(4):
         replicas = [number % 2, 1 - number % 2]
         state.replay(PartitionRecord(b"t" * 16, number, replicas, 0, [1], [], 1, 1, 1))

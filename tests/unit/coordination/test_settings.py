@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.errors import ConfigError, UnsupportedVersion
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import TokenSource
 from rayqueue.server.coordination.metadata import (
     ClusterRecord,
@@ -60,7 +61,7 @@ def test_settings_of_an_earlier_start_are_not_stored_again():
 
 def test_lower_default_of_min_insync_replicas_clears_the_eligible_leaders():
     partition = PartitionRecord(b"id", 0, [0, 1, 2], 0, isr=[0], elr=[1], leader=0, leader_epoch=0, partition_epoch=0)
-    state = existing(SettingsRecord(1), TopicRecord("t", b"id", b"", False, ""), partition)
+    state = existing(SettingsRecord(1), TopicRecord("t", b"id", UNTYPED), partition)
     state.replay_all(settings_records(state, SettingsRecord(2, {"min.insync.replicas": "1"})))
     assert state.partition(b"id", 0).elr == []
 

@@ -22,7 +22,7 @@ from rayqueue.data.datasource import (
     split_intervals,
 )
 from rayqueue.data.topic_range import TopicRange
-from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
 from rayqueue.format.batches import ENTRY
 from rayqueue.format.segment import Segment
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
@@ -150,7 +150,7 @@ def segment(directory: Path, number: int) -> Segment:
     raw = entries.tobytes()
     sums = [google_crc32c.value(raw[at : at + ENTRY_SIZE - 4]) for at in range(0, len(raw), ENTRY_SIZE)]
     entries["entry_crc"] = sums
-    created = Segment(OsFiles(), str(directory), base)
+    created = Segment(OsFiles(), str(directory), base, BatchLayout())
     created.next_offset, created.size, created.index = base + BATCHES * RECORDS, GIB, (BATCHES, b"")
     Path(created.index_path).write_bytes(entries.tobytes())
     return created

@@ -34,7 +34,7 @@ from rayqueue.data.writer import (
     written_by,
 )
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
 from rayqueue.testing import InProcessCluster, wait_until
@@ -89,9 +89,7 @@ def short_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def producer_topic(partitioner: str = "default") -> ProducerTopic:
     partitions = [PartitionInfo(n, 0, 0, [0], [0], "h", 1, "i") for n in range(PARTITIONS)]
-    info = TopicInfo(
-        "t", b"t" * 16, serialize_schema(DEFAULT_SCHEMA), False, "", {"partitioner": partitioner}, partitions
-    )
+    info = TopicInfo("t", b"t" * 16, UNTYPED, {"partitioner": partitioner}, partitions)
     return ProducerTopic(info, ProducerConfig.parse({}))
 
 

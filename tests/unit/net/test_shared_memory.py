@@ -34,7 +34,7 @@ def client(server: ServerMemory) -> ClientMemory:
 
 
 def header(position: int = 0, size: int = 0) -> ProduceBatch:
-    return ProduceBatch(b"t" * 16, 0, 0, -1, -1, -1, 1, 0, 0, 0, 0, position, size)
+    return ProduceBatch(b"t" * 16, 0, 0, -1, -1, -1, 1, 0, 0, 0, 0, 0, position, size)
 
 
 def table(rows: int, fill: bytes = b"x") -> pa.RecordBatch:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import google_crc32c
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -17,13 +18,16 @@ from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     LOG_APPEND_TIME,
+    SPARSE_BATCH,
     BatchHeader,
+    BatchLayout,
     entry_is_valid,
     pack_entry,
-    unpack_headers,
+    parse_valid_entries,
 )
-from rayqueue.format.batches import Entries, batch_header, decode, encode_batch, gap_batch, is_gap, unpack_entries
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.batches import Entries, decode, encode_batch, gap_batch, is_gap, unpack_entries
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from tests.schemas import typed_schema
 from tests.unit.storage.harness import batch, expected
 
 CODECS = ["none", "lz4", "zstd"]
@@ -73,8 +77,10 @@ def test_header_round_trips_through_the_metadata_and_the_index(header: BatchHead
     assert ipc.read_header(result.metadata) == header
     assert ipc.matches_crc(result.metadata, result.body, header.crc)
     entry = pack_entry(header, 64, 800, 400)
-    assert entry_is_valid(entry) and len(entry) == 80
-    assert unpack_headers(entry) == [(header, 800, 400)] and batch_header(unpack_entries(entry)[0]) == header
+    assert entry_is_valid(entry) and len(entry) == 96
+    (parsed,) = parse_valid_entries(entry)
+    assert (parsed.header(), parsed.position, parsed.length, parsed.header_length) == (header, 64, 800, 400)
+    assert unpack_entries(entry)[list(parsed.__struct_fields__)].item() == msgspec.structs.astuple(parsed)
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -113,7 +119,7 @@ def test_split_message_rejects_every_incomplete_message(codec: str) -> None:
 
 def test_decode_does_not_copy() -> None:
     data, entries = joined(batch(0, 2), batch(2, 3))
-    decoded = decode(data, entries, DEFAULT_SCHEMA)
+    decoded = decode(data, entries, UNTYPED_SCHEMA)
     values = [value for rows in decoded for value in rows["value"].to_pylist()]
     assert values == [value for _, value in expected(0, 5).values()]
     assert data.address < decoded[1]["value"].buffers()[2].address < data.address + data.size
@@ -122,20 +128,23 @@ def test_decode_does_not_copy() -> None:
 @pytest.mark.parametrize("codec", CODECS)
 def test_decode_returns_the_requested_columns_in_order(codec: str) -> None:
     data, entries = joined(batch(0, 2, codec=codec))
-    (whole,), (some,) = (decode(data, entries, DEFAULT_SCHEMA, columns) for columns in (None, ["timestamp", "key"]))
+    (whole,), (some,) = (decode(data, entries, UNTYPED_SCHEMA, columns) for columns in (None, ["timestamp", "key"]))
     assert some.equals(whole.select(["timestamp", "key"]))
     with pytest.raises(SchemaMismatch):
-        decode(data, entries, DEFAULT_SCHEMA, ["missing"])
+        decode(data, entries, UNTYPED_SCHEMA, ["missing"])
 
 
 def test_log_append_time_replaces_the_timestamps() -> None:
-    (rows,) = decode(*joined(batch(0, 2)), DEFAULT_SCHEMA)
-    (found,) = decode(*joined(stored(rows, 2, LOG_APPEND_TIME)), DEFAULT_SCHEMA)
+    (rows,) = decode(*joined(batch(0, 2)), UNTYPED_SCHEMA)
+    (found,) = decode(*joined(stored(rows, 2, LOG_APPEND_TIME)), UNTYPED_SCHEMA)
     assert found["timestamp"].cast(pa.int64()).to_pylist() == [6, 6]
 
 
 def test_gap_and_control_batches_have_no_rows() -> None:
-    gap, control = gap_batch(ROWS.schema, 5, 9, 1, 0), stored(ROWS[:0], 0, CONTROL_BATCH)
+    gap, control = (
+        gap_batch(UNTYPED_SCHEMA.stored(SPARSE_BATCH), BatchLayout(0, SPARSE_BATCH), 5, 9, 1, 0),
+        stored(ROWS[:0], 0, CONTROL_BATCH),
+    )
     assert is_gap(gap.header) and not is_gap(control.header)
     assert [decode(*joined(one), ROWS.schema)[0].num_rows for one in (gap, control)] == [0, 0]
 
@@ -144,25 +153,26 @@ def test_decode_detects_a_flipped_bit_in_any_byte() -> None:
     data, entries = joined(batch(7, 2))
     for position in range(data.size):
         with pytest.raises(CorruptRecord) as raised:
-            decode(pa.py_buffer(flipped(data.to_pybytes(), position)), entries, DEFAULT_SCHEMA)
+            decode(pa.py_buffer(flipped(data.to_pybytes(), position)), entries, UNTYPED_SCHEMA)
         assert raised.value.offset == 7
     for position in range(entries.nbytes):
         with pytest.raises(CorruptRecord):
-            decode(data, unpack_entries(flipped(entries.tobytes(), position)), DEFAULT_SCHEMA)
+            decode(data, unpack_entries(flipped(entries.tobytes(), position)), UNTYPED_SCHEMA)
 
 
 def test_decode_detects_inconsistencies_without_the_crc() -> None:
     data, entries = joined(batch(0, 2))
     for arguments in (
-        (data.slice(0, data.size - 8), entries, DEFAULT_SCHEMA),
-        (data, entries, ROWS.schema),
-        (*joined(stored(ROWS, 2)), ROWS.schema),
+        (data.slice(0, data.size - 8), entries, UNTYPED_SCHEMA),
+        (data, entries, typed_schema(ROWS.schema)),
+        (*joined(stored(ROWS, 2)), UNTYPED_SCHEMA),
+        (*joined(stored(decode(data, entries, UNTYPED_SCHEMA)[0], 3)), UNTYPED_SCHEMA),
     ):
         with pytest.raises(CorruptRecord):
             decode(*arguments, check_crc=False)
 
 
-@pytest.mark.parametrize("unpack", [unpack_entries, unpack_headers])
+@pytest.mark.parametrize("unpack", [unpack_entries, parse_valid_entries])
 def test_incomplete_index_entry_is_rejected(unpack) -> None:
     with pytest.raises(CorruptRecord):
         unpack(joined(batch(0))[1].tobytes()[:-1])

@@ -16,11 +16,15 @@ from hypothesis import strategies as st
 from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.producer.partitioner import partitions_of_keys
 from rayqueue.client.values.decoding import to_storage
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format.column_types import ColumnType
-from rayqueue.format.schemas import TIMESTAMP_TYPE, typed_log_schema
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schemas import TIMESTAMP_TYPE
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.protocol.kafka.records import KafkaRecords
 from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.schemas import typed_definition
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
 POINT = pa.struct([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.string())])
@@ -28,8 +32,10 @@ POINT = pa.struct([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.st
 
 class Topic:
     def __init__(self, schema, key_column=""):
-        self.schema = typed_log_schema(pa.schema(schema))
-        self.codec = JsonCodec(self.schema, key_column)
+        self.definition = typed_definition(schema, key_column)
+        self.version = LogSchema(self.definition)
+        self.schema = self.version.stored()
+        self.codec = JsonCodec(self.version)
 
     def batch(self, columns):
         timestamps = pa.array([0] * len(columns[0]), TIMESTAMP_TYPE)
@@ -38,13 +44,21 @@ class Topic:
         batch.validate(full=True)
         return batch
 
-    def produce(self, values, keys=None, **options):
-        return self.batch(self.codec.to_columns(keys or [None] * len(values), values, **options))
+    def produce(self, values, keys=None, **settings):
+        records = KafkaRecords(keys or [None] * len(values), values, None, [0] * len(values))
+        batch = self.codec.to_batch(records, TopicConfig.parse(settings))
+        batch.validate(full=True)
+        self.version.check_rows(batch)
+        return batch
 
     def consume(self, batch):
-        keys, values = self.codec.to_records(batch)
-        assert keys.type == values.type == pa.binary()
-        return keys.to_pylist(), values.to_pylist()
+        keys, values = [], []
+        while len(keys) < batch.num_rows:
+            next_keys, next_values, _ = self.codec.to_records(batch.slice(len(keys)), self.version, 1 << 40)
+            assert next_keys.type == next_values.type == pa.binary()
+            keys += next_keys.to_pylist()
+            values += next_values.to_pylist()
+        return keys, values
 
     def rejected(self, values, keys=None, **options):
         with pytest.raises(InvalidJsonRecord) as caught:
@@ -259,7 +273,8 @@ def test_small_json_cannot_become_huge_null_columns(kind, value):
 def test_key_is_the_key_column_as_native_producers_hash_it(kind, value, key):
     topic = Topic({"n": pa.int8(), "id": kind}, "id")
     full = json.dumps({"n": 1, "id": value}).encode()
-    batch = topic.produce([b"{}", full, full, b'{"n":1}', None], [None, key, None, key, key])
+    without_key = full if pa.types.is_integer(kind) else b'{"n":1}'
+    batch = topic.produce([b"{}", full, full, without_key, None], [None, key, None, key, key])
     keys, values = topic.consume(batch)
     assert keys == [None, key, key, key, key] and topic.consume(batch.slice(3))[0] == [key, key]
     assert json.loads(values[0]) == {"n": None, "id": None}
@@ -274,11 +289,10 @@ def test_key_is_the_key_column_as_native_producers_hash_it(kind, value, key):
     [
         (RIDES, "city", b"Rome", b'{"city":"Oslo"}'),
         (RIDES, "city", b"\xff", b"{}"),
-        (RIDES, "city", None, None),
-        (RIDES, "", b"Rome", b"{}"),
-        (RIDES, "", None, None),
+        ({"id": pa.int64()}, "id", b"12345678", b"{}"),
+        ({"id": pa.int64()}, "id", b"42", None),
         ({"id": pa.int64()}, "id", b"42", b'{"id":42}'),
-        ({"id": pa.int8()}, "id", (300).to_bytes(8, "big"), b"{}"),
+        ({"id": pa.int8()}, "id", (300).to_bytes(8, "big"), None),
         ({"id": pa.string()}, "id", b"a", None),
         ([RIDES.field("city"), RIDES.field("km").with_nullable(False)], "city", b"Rome", None),
     ],
@@ -291,8 +305,9 @@ def test_small_columns_cannot_become_huge_json():
     name = "n" * 100_000
     topic = Topic({"x": pa.list_(pa.struct({name: pa.bool_()}))})
     batch = topic.produce([b'{"x":[{},{}]}', b'{"x":[%s{}]}' % (b"{}," * 10_000)])
-    first = batch.slice(0, 1)
-    assert topic.codec.estimate_size(first) == pytest.approx(len(topic.consume(first)[1][0]), rel=0.1)
+    many = pa.concat_batches([batch.slice(0, 1)] * 100)
+    _, values, _ = topic.codec.to_records(many, topic.version, 2_000_000)
+    assert values.nbytes == pytest.approx(2_000_000, rel=0.2)
     with pytest.raises(RecordTooLarge):
         topic.consume(batch)
 
@@ -302,14 +317,15 @@ def test_conversion_stops_before_a_row_with_too_many_values():
     flags = pa.Array.from_buffers(pa.bool_(), count, [None, pa.py_buffer(bytes(count // 8))])
     topic = Topic({"x": pa.list_(pa.bool_())})
     batch = topic.batch([pa.ListArray.from_arrays([0, 1, 50_001, count - 1, count], flags)])
-    assert [topic.codec.convertible_rows(batch.slice(start)) for start in range(4)] == [2, 1, 0, 1]
+    converted = [topic.codec.to_records(batch.slice(start), topic.version, 1 << 40)[0] for start in (0, 1, 3)]
+    assert list(map(len, converted)) == [2, 1, 1]
     assert topic.consume(batch.slice(1, 1))[1] == [b'{"x":[%sfalse]}' % (b"false," * 49_999)]
     with pytest.raises(RecordTooLarge):
         topic.consume(batch.slice(2, 1))
 
 
 def test_keys_can_be_required():
-    assert Topic(RIDES, "city").rejected([b'{"city":"a"}'] * 2, [b"a", None], require_keys=True).index == 1
+    assert Topic(RIDES, "city").rejected([b'{"city":"a"}'] * 2, [b"a", None], cleanup_policy="compact").index == 1
 
 
 def test_conversion_does_not_import_pandas(tmp_path):
@@ -320,10 +336,18 @@ def test_conversion_does_not_import_pandas(tmp_path):
         writer.write(batch)
     program = """
 import sys, pyarrow as pa
+from rayqueue.config.topic import TopicConfig
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.protocol.kafka.json_records import JsonCodec
+from rayqueue.protocol.kafka.records import KafkaRecords
 batch = pa.ipc.open_stream(sys.argv[1]).read_next_batch()
-codec = JsonCodec(batch.schema, "id")
-assert codec.to_columns(*(column.to_pylist() for column in codec.to_records(batch))) == batch.columns[:-1]
+schema = LogSchema(SchemaDefinition(sys.stdin.buffer.read(), "id"))
+codec = JsonCodec(schema)
+keys, values, _ = (column.to_pylist() for column in codec.to_records(batch, schema, 1 << 30))
+assert codec.to_batch(KafkaRecords(keys, values, None, [0] * len(keys)), TopicConfig.parse({})).equals(batch)
 assert "pandas" not in sys.modules
 """
-    subprocess.run([sys.executable, "-c", program, tmp_path / "batch"], check=True)
+    subprocess.run(
+        [sys.executable, "-c", program, tmp_path / "batch"], input=topic.definition.first_columns, check=True
+    )

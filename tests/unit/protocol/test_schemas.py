@@ -19,16 +19,16 @@ from rayqueue.format.schemas import (
     binary_array,
     deserialize_schema,
     serialize_schema,
-    typed_log_schema,
 )
+from tests.schemas import typed_schema
 
 
 def storable_type(kind: pa.DataType) -> pa.DataType:
-    return typed_log_schema(pa.schema({"x": kind})).field("x").type
+    return typed_schema(pa.schema({"x": kind})).stored().field("x").type
 
 
 def test_typed_schema_ends_with_the_timestamp() -> None:
-    schema = typed_log_schema(pa.schema([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.string())]))
+    schema = typed_schema(pa.schema([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.string())])).stored()
     assert schema.names == ["a", "b", "timestamp"]
     assert schema.field("timestamp").type == TIMESTAMP_TYPE
     assert not schema.field("timestamp").nullable and not schema.field("a").nullable
@@ -81,16 +81,16 @@ def test_nesting_is_bounded() -> None:
 
 def test_record_timestamp_is_renamed_if_its_name_is_taken() -> None:
     schema = pa.schema([("_timestamp", pa.int8()), ("timestamp", pa.string())])
-    assert typed_log_schema(schema).names == ["_timestamp", "timestamp", "__timestamp"]
+    assert typed_schema(schema).stored().names == ["_timestamp", "timestamp", "__timestamp"]
 
 
 def test_duplicate_columns_and_invalid_column_counts_are_rejected() -> None:
     with pytest.raises(SchemaMismatch):
-        typed_log_schema(pa.schema([("a", pa.int8()), ("b", pa.int8()), ("a", pa.int8())]))
+        typed_schema(pa.schema([("a", pa.int8()), ("b", pa.int8()), ("a", pa.int8())])).stored()
     with pytest.raises(SchemaMismatch):
-        typed_log_schema(pa.schema([]))
+        typed_schema(pa.schema([])).stored()
     with pytest.raises(SchemaMismatch):
-        typed_log_schema(pa.schema([(f"c{i}", pa.int8()) for i in range(MAX_COLUMNS + 1)]))
+        typed_schema(pa.schema([(f"c{i}", pa.int8()) for i in range(MAX_COLUMNS + 1)])).stored()
 
 
 def test_schema_round_trips_without_its_metadata() -> None:

@@ -31,13 +31,16 @@ from rayqueue.errors import (
 from rayqueue.format import ipc, small_batches
 from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.format.batches import decode, encode_batch, unpack_entries
-from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema, typed_log_schema
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.format.small_batches import write_message
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
-from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log, marker_path
+from tests.schemas import typed_definition, typed_schema
 from tests.unit.storage.harness import FastFiles, batch, log_directory, scratch, with_version
 
 NOW = 1_700_000_000_000
@@ -45,16 +48,26 @@ HOUR = 3_600_000
 CONFIG = TopicConfig.parse({})
 MAX_BYTES = 4 << 20
 BROKER_CONFIG = BrokerConfig.parse({"socket.request.max.bytes": MAX_BYTES})
-TYPED = typed_log_schema(
-    pa.schema(
-        [
-            pa.field("id", pa.int32(), nullable=False),
-            ("name", pa.large_string()),
-            ("tags", pa.list_(pa.struct([("label", pa.string()), ("flag", pa.bool_())]))),
-            ("nothing", pa.list_(pa.null())),
-        ]
-    )
+TYPED_COLUMNS = pa.schema(
+    [
+        pa.field("id", pa.int32(), nullable=False),
+        ("name", pa.large_string()),
+        ("tags", pa.list_(pa.struct([("label", pa.string()), ("flag", pa.bool_())]))),
+        ("nothing", pa.list_(pa.null())),
+    ]
 )
+TYPED = typed_schema(TYPED_COLUMNS).stored()
+
+
+def definition_of(schema: pa.Schema) -> SchemaDefinition:
+    """Returns the topic whose batches have this schema. A column named `id` is its key column."""
+    if schema == DEFAULT_SCHEMA:
+        return UNTYPED
+    return typed_definition(list(schema)[:-1], "id" if "id" in schema.names else "")
+
+
+def validator_of(schema: pa.Schema) -> LogValidator:
+    return LogValidator(SchemaHistory(definition_of(schema)), BROKER_CONFIG)
 
 
 def default_rows(values: list[bytes | None], key: bytes | None = b"k", timestamp: int = NOW) -> pa.RecordBatch:
@@ -72,23 +85,23 @@ def serialize(rows: pa.RecordBatch, codec: str = "none") -> bytes:
     return message.header + message.body.to_pybytes()
 
 
-def describe(data: bytes, count: int, codec: str = "none", timestamp: int = NOW) -> ProduceBatch:
+def describe(data: bytes, count: int, codec: str = "none", timestamp: int = NOW, version: int = 0) -> ProduceBatch:
     """Returns the request for a message, with a CRC that matches whatever the message contains."""
     body_at = 8 + int.from_bytes(data[4:8], "little")
     crc = google_crc32c.value(data[body_at:] + data[:body_at])
-    return ProduceBatch(b"", 0, 0, -1, -1, -1, count, timestamp, timestamp, COMPRESSION_CODES[codec], crc)
+    return ProduceBatch(b"", 0, 0, -1, -1, -1, count, timestamp, timestamp, COMPRESSION_CODES[codec], crc, version)
 
 
 def validate(rows: pa.RecordBatch, codec: str = "none", timestamp: int = NOW, **settings: object) -> ValidatedBatch:
     data = serialize(rows, codec)
-    request = describe(data, rows.num_rows, codec, timestamp)
-    return LogValidator(rows.schema, "key", BROKER_CONFIG).validate(request, data, TopicConfig.parse(settings), NOW)
+    request = describe(data, rows.num_rows, codec, timestamp, definition_of(rows.schema).version)
+    return validator_of(rows.schema).validate(request, data, TopicConfig.parse(settings), NOW)
 
 
 def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, bytes]:
     """Returns the index entry and the message that consumers receive."""
     count = request.record_count
-    header = BatchHeader(0, count - 1, count, 0, -1, -1, -1, NOW, NOW, request.attributes, 0)
+    header = BatchHeader(0, count - 1, count, 0, -1, -1, -1, NOW, NOW, request.attributes, 0, request.schema_version)
     stored = validated.to_log_batch(header)
     assert ipc.decompressed_size(stored) == validated.decompressed_size
     data = b"".join((stored.metadata, stored.body))
@@ -98,19 +111,19 @@ def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, byte
 def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
     """Decodes a stored batch in every way that a consumer can, and checks that the results agree."""
 
-    layout = TopicLayout(TopicInfo("t", b"", serialize_schema(schema), schema != DEFAULT_SCHEMA, "", {}, []))
+    layout = TopicLayout(TopicInfo("t", b"", definition_of(schema), {}, []))
 
-    def decode(columns: tuple[str, ...] | None, deserializers: Deserializers | None = None) -> DecodedBatches:
+    def decode(columns: tuple[str, ...], deserializers: Deserializers | None = None) -> DecodedBatches:
         return CompletedFetch(data, entry, len(data), True).decode(0, layout, 0, 1 << 30, columns, deserializers)
 
-    (rows,) = decode(None).batches
+    (rows,) = decode(tuple(schema.names)).batches
     rows.validate(full=True)
     values = rows.to_pydict()
     pa.Table.from_batches([rows, rows]).combine_chunks().validate(full=True)
     for name in schema.names:
         assert decode((name,)).batches[0].column(0).equals(rows.column(name))
     if schema == DEFAULT_SCHEMA:
-        messages = list(decode(None, Deserializers(None, None)).messages(0, rows.num_rows))
+        messages = list(decode(layout.message_columns, Deserializers(None, None)).messages(0, rows.num_rows))
         expected = zip(values["key"], values["value"], [pairs or [] for pairs in values["headers"]], strict=True)
         assert [(message.key, message.value, message.headers) for message in messages] == list(expected)
     return rows
@@ -136,7 +149,7 @@ def test_valid_batch_is_read_back_unchanged(rows: pa.RecordBatch, codec: str) ->
     ],
 )
 def test_request_must_describe_the_batch(change: dict[str, int], error: type[Exception]) -> None:
-    data, validator = serialize(default_rows([b"a", b"b"])), LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG)
+    data, validator = serialize(default_rows([b"a", b"b"])), validator_of(DEFAULT_SCHEMA)
     validator.validate(describe(data, 2), data, CONFIG, NOW)
     with pytest.raises(error):
         validator.validate(msgspec.structs.replace(describe(data, 2), **change), data, CONFIG, NOW)
@@ -144,9 +157,9 @@ def test_request_must_describe_the_batch(change: dict[str, int], error: type[Exc
 
 def test_batch_of_another_schema_is_rejected() -> None:
     data = serialize(default_rows([b"a"]))
-    LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
+    validator_of(DEFAULT_SCHEMA).validate(describe(data, 1), data, CONFIG, NOW)
     with pytest.raises(SchemaMismatch):
-        LogValidator(TYPED, "id", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
+        validator_of(TYPED).validate(describe(data, 1, version=1), data, CONFIG, NOW)
 
 
 def test_null_in_a_required_column_is_rejected() -> None:
@@ -183,10 +196,10 @@ def test_size_limits_apply_to_records_and_to_decompressed_batches() -> None:
     ids=["list", "booleans", "struct", "map", "nested"],
 )
 def test_one_large_nested_value_cannot_hide_among_small_ones(kind: pa.DataType, small: object, large: object) -> None:
-    schema = typed_log_schema(pa.schema([("column", kind)]))
+    schema = typed_schema([("column", kind)]).stored()
     values = [*[small] * 500, large, *[small] * 500]
     data = serialize(pa.RecordBatch.from_pylist([{"column": one, "timestamp": NOW} for one in values], schema), "zstd")
-    validator, request = LogValidator(schema, "", BROKER_CONFIG), describe(data, len(values), "zstd")
+    validator, request = validator_of(schema), describe(data, len(values), "zstd", version=1)
     validator.validate(request, data, TopicConfig.parse({"max.message.bytes": 800}), NOW)
     with pytest.raises(RecordTooLarge):
         validator.validate(request, data, TopicConfig.parse({"max.message.bytes": 700}), NOW)
@@ -204,7 +217,7 @@ def test_columns_that_share_a_buffer_are_rejected() -> None:
     shared = b"".join(struct.pack("<qq", *buffer) for buffer in [*buffers[:2], buffers[5], *buffers[3:]])
     data = message.header.replace(message.buffers, shared) + message.body.to_pybytes()
     with pytest.raises(CorruptRecord):
-        LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 1), data, CONFIG, NOW)
+        validator_of(DEFAULT_SCHEMA).validate(describe(data, 1), data, CONFIG, NOW)
 
 
 def test_timestamp_may_be_at_most_the_configured_time_ahead() -> None:
@@ -242,7 +255,7 @@ def test_compression_hidden_in_custom_metadata_is_rejected(codec: str) -> None:
     data = hidden_compression(rows, codec)
     assert pa.ipc.read_record_batch(pa.py_buffer(data), DEFAULT_SCHEMA).equals(rows)
     with pytest.raises(SchemaMismatch):
-        LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG).validate(describe(data, 112), data, CONFIG, NOW)
+        validator_of(DEFAULT_SCHEMA).validate(describe(data, 112), data, CONFIG, NOW)
 
 
 def resize_vectors(data: bytes, rng: random.Random) -> bytes:
@@ -261,11 +274,11 @@ def resize_vectors(data: bytes, rng: random.Random) -> bytes:
 def recover_and_compact(stored: tuple[bytes, bytes], schema: pa.Schema) -> None:
     """Checks that a batch survives recovery, and that its last record is readable after compaction."""
     (first,) = parse_log_batches(*stored)
-    count, key = first.header.record_count, schema.names[0]
+    count, schemas = first.header.record_count, SchemaHistory(definition_of(schema))
     config = TopicConfig.parse({"cleanup.policy": "compact", "segment.ms": 1000, "min.cleanable.dirty.ratio": 0.0})
     with scratch() as broker:
         directory = str(log_directory(broker))
-        log = Log.open(FastFiles(), directory, schema, config, marker_path(directory), False)
+        log = Log.open(FastFiles(), directory, schemas, config, marker_path(directory), False)
         message = ipc.split_message(pa.py_buffer(stored[1]))
         for number in range(3):  # The last copy closes the segment of the others.
             header = msgspec.structs.replace(first.header, base_offset=number * count)
@@ -274,15 +287,15 @@ def recover_and_compact(stored: tuple[bytes, bytes], schema: pa.Schema) -> None:
         log.close()
         for index in log_directory(broker).glob("*.index"):
             index.unlink()
-        log = Log.open(FastFiles(), directory, schema, config, marker_path(directory), True)
+        log = Log.open(FastFiles(), directory, schemas, config, marker_path(directory), True)
         assert log.end_offset == 3 * count
         log.high_watermark = log.end_offset
-        LogCleaner(1 << 16, None, (1, 2)).clean(log, KeyColumns(key, ()), NOW + HOUR, log.end_offset, ())
+        LogCleaner(1 << 16, None, (1, 2)).clean(log, NOW + HOUR, log.end_offset, ())
         assert log.compacted_offset == 2 * count
         offset, offsets = 0, []
         while (found := log.read(offset, 1, log.end_offset)) is not None:
             entries = unpack_entries(found.entries)
-            (rows,) = decode(pa.py_buffer(found.data), entries, schema)
+            (rows,) = decode(pa.py_buffer(found.data), entries, schemas.current)
             rows.validate(full=True)
             is_sparse = entries["attributes"][0] & SPARSE_BATCH
             offsets += rows["offset"].to_pylist() if is_sparse else range(offset, found.next_offset)
@@ -327,10 +340,10 @@ SEEDS = {
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shortcut for small batches never changes the result."""
     schema, count, codec, original = SEEDS[name]
-    validator, rng, outcomes = LogValidator(schema, schema.names[0], BROKER_CONFIG), random.Random(name), Counter()
+    validator, rng, outcomes = validator_of(schema), random.Random(name), Counter()
 
     def attempt(data: bytes) -> tuple[bytes, bytes] | type[Exception]:
-        request = describe(data, count, codec)
+        request = describe(data, count, codec, version=definition_of(schema).version)
         try:
             return store(validator.validate(request, data, CONFIG, NOW), request)
         except RayQueueError as error:
@@ -368,7 +381,7 @@ def test_small_batches_of_the_producer_are_validated_without_arrow(records: list
         keys, values, headers = [keys[0]] * len(keys), [value or b"" for value in values], []
     has_keys = keys.count(None) < len(keys)
     data, _ = write_message(keys if has_keys else None, values, headers if any(headers) else None, [NOW] * len(values))
-    validator, request = LogValidator(DEFAULT_SCHEMA, "key", BROKER_CONFIG), describe(data, len(values))
+    validator, request = validator_of(DEFAULT_SCHEMA), describe(data, len(values))
     with mock.patch.object(ipc, "split_message", side_effect=AssertionError):
         stored = store(validator.validate(request, data, CONFIG, NOW), request)
     assert consume(*stored, DEFAULT_SCHEMA)["value"].to_pylist() == values

@@ -15,8 +15,9 @@ import pyarrow as pa
 from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader
-from rayqueue.format.batches import batch_header, decode, encode_batch, unpack_entries
+from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, parse_valid_entries
+from rayqueue.format.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.log_schema import UNTYPED_SCHEMA, SchemaHistory
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.server.storage.log import Log, marker_path
 
@@ -40,7 +41,7 @@ def log_directory(broker: Path) -> Path:
 def open_log(directory: Path, files: OsFiles | None = None, unclean: bool = False, **settings: object) -> Log:
     """Opens a log of the default schema. The default file system skips fsync."""
     config = TopicConfig.parse(settings)
-    return Log.open(files or FastFiles(), str(directory), DEFAULT_SCHEMA, config, marker_path(str(directory)), unclean)
+    return Log.open(files or FastFiles(), str(directory), SchemaHistory(), config, marker_path(str(directory)), unclean)
 
 
 def record(offset: int, size: int = 20) -> Record:
@@ -94,8 +95,8 @@ def read_all(log: Log) -> dict[int, Record]:
     records, offset = {}, log.start_offset
     while (found := log.read(offset, 1 << 20, NO_LIMIT)) is not None:
         entries = unpack_entries(found.entries)
-        for entry, rows in zip(entries, decode(pa.py_buffer(found.data), entries, log.schema), strict=True):
-            header = batch_header(entry)
+        for entry, rows in zip(entries, decode(pa.py_buffer(found.data), entries, UNTYPED_SCHEMA), strict=True):
+            header = parse_valid_entries(entry.tobytes())[0].header()
             assert header.base_offset == offset or header.base_offset < offset == log.start_offset
             sparse = header.attributes & SPARSE_BATCH
             offsets = rows["offset"].to_pylist() if sparse else range(header.base_offset, header.last_offset + 1)

@@ -15,20 +15,18 @@ from hypothesis import strategies as st
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import BatchHeader
-from rayqueue.format.batches import batch_header, decode, encode_batch, unpack_entries
-from rayqueue.format.schemas import typed_log_schema
+from rayqueue.format.batch_header import HAS_TOMBSTONES, BatchHeader, parse_valid_entries
+from rayqueue.format.batches import decode, encode_batch, unpack_entries
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage.cleaner import (
-    KeyColumns,
     KeyHashes,
     LogCleaner,
     OffsetMap,
     hash_keys,
-    key_columns,
     needs_cleaning,
 )
 from rayqueue.server.storage.log import Log, marker_path
+from tests.schemas import typed_history
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,
@@ -67,13 +65,11 @@ def clean(
     memory: int = 1 << 20,
     throttle: Callable[[int], None] | None = None,
 ) -> bool:
-    return LogCleaner(memory, throttle, (3, 4)).clean(
-        log, KeyColumns("key", ("value",)), now_ms, high_watermark, producers
-    )
+    return LogCleaner(memory, throttle, (3, 4)).clean(log, now_ms, high_watermark, producers)
 
 
 def headers(log: Log) -> list[BatchHeader]:
-    return [batch_header(entry) for entries in log.entries_from(0) for entry in entries]
+    return [parse_valid_entries(entry.tobytes())[0].header() for entries in log.entries_from(0) for entry in entries]
 
 
 KEYS = st.sampled_from([None, b"", b"a", b"b", b"a longer key", b"a longer kez"])
@@ -165,7 +161,7 @@ def test_tombstones_from_the_limit_on_do_not_expire(directory: Path) -> None:
     write_segment(log, (b"second", None))
     clean(log, now_ms=5000)
     write_segment(log, (b"other", b"v" * 10_000))
-    LogCleaner(1 << 20, None, (3, 4)).clean(log, KeyColumns("key", ("value",)), 9000, NO_LIMIT, None, tombstone_limit=1)
+    LogCleaner(1 << 20, None, (3, 4)).clean(log, 9000, NO_LIMIT, None, tombstone_limit=1)
     assert (list(read_all(log)), log.tombstone_horizon) == ([1, 2], 1)
 
 
@@ -257,18 +253,21 @@ def test_settings_decide_when_cleaning_is_due(directory: Path, settings: dict, n
 
 @pytest.mark.parametrize("key_type", [pa.int16(), pa.large_string()])
 def test_typed_topic_is_compacted_by_its_key_column(directory: Path, key_type: pa.DataType) -> None:
-    schema = typed_log_schema(pa.schema([("id", key_type), ("a", pa.list_(pa.int8())), ("b", pa.string())]))
-    config, columns = TopicConfig.parse(SETTINGS), key_columns(schema, True, "id")
-    log = Log.open(FastFiles(), str(directory), schema, config, marker_path(str(directory)), False)
+    schemas = typed_history([("id", key_type), ("a", pa.list_(pa.int8())), ("b", pa.string())], "id")
+    log = Log.open(
+        FastFiles(), str(directory), schemas, TopicConfig.parse(SETTINGS), marker_path(str(directory)), False
+    )
     ids = pa.array([1, 2, 3, 1, 2]).cast(key_type)
-    values = [[[1], [2], [3], None, None], ["x", "x", None, "y", None], [0] * 5]
-    rows = pa.record_batch([ids, *values], schema=schema)
-    log.append([ipc.to_log_batch(encode_batch(rows), BatchHeader(0, 4, 5, 0, -1, -1, -1, 0, 0, 0, 0))], 0)
+    # The third row has only nulls, but only the last one is a tombstone.
+    values = [[[1], [2], None, None, None], ["x", "x", None, "y", None], [0] * 5, [False] * 4 + [True]]
+    rows = pa.record_batch([ids, *values], schema=schemas.current.stored(HAS_TOMBSTONES))
+    header = BatchHeader(0, 4, 5, 0, -1, -1, -1, 0, 0, HAS_TOMBSTONES, 0, schema_version=1)
+    log.append([ipc.to_log_batch(encode_batch(rows), header)], 0)
     log.roll_if_due(NO_LIMIT)
     for now_ms, offsets in ((0, [2, 3, 4]), (100, [2, 3])):
-        LogCleaner(1 << 20, None, (1, 2)).clean(log, columns, now_ms, NO_LIMIT, None)
+        LogCleaner(1 << 20, None, (1, 2)).clean(log, now_ms, NO_LIMIT, None)
         found = log.read(0, NO_LIMIT, NO_LIMIT)
-        (left,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), schema)
+        (left,) = decode(pa.py_buffer(found.data), unpack_entries(found.entries), schemas.current)
         assert left["offset"].to_pylist() == offsets and left.drop_columns("offset").equals(rows.take(offsets))
 
 

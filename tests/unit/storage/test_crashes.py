@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from rayqueue.errors import CorruptLog
-from rayqueue.format.batches import batch_header
+from rayqueue.format.batch_header import parse_valid_entries
 from rayqueue.format.checkpoint import read_checkpoint
 from rayqueue.server.storage import inspection
-from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log
 from tests.unit.storage.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
 
@@ -130,9 +130,7 @@ class History:
     def compact(self) -> None:
         self.committed = self.rng.randint(self.committed, self.log.end_offset)
         cleaner = LogCleaner(self.rng.choice([200, 1 << 20]), None, (1, 2))
-        self.events["compactions"] += cleaner.clean(
-            self.log, KeyColumns("key", ("value",)), self.now, self.committed, ()
-        )
+        self.events["compactions"] += cleaner.clean(self.log, self.now, self.committed, ())
 
     def forget_from(self, end: int) -> None:
         self.records = {offset: record for offset, record in self.records.items() if offset < end}
@@ -179,7 +177,9 @@ class History:
             assert all(offset < log.tombstone_horizon for offset in last_offsets.values() if offset not in found)
         else:
             assert found == model
-        for header in (batch_header(entry) for entries in log.entries_from(0) for entry in entries):
+        for header in (
+            parse_valid_entries(entry.tobytes())[0].header() for entries in log.entries_from(0) for entry in entries
+        ):
             epoch = max(epoch for epoch, first in log.leader_epochs if first <= header.last_offset)
             assert epoch == header.leader_epoch == self.epochs[header.last_offset]
         if (snapshot := log.latest_snapshot()) is not None:

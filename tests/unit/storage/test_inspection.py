@@ -17,7 +17,7 @@ from rayqueue.cli.log import log_commands
 from rayqueue.errors import StorageError, UnsupportedVersion
 from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.server.storage import inspection
-from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.cleaner import LogCleaner
 from tests.unit.storage.harness import (
     NO_LIMIT,
     Crash,
@@ -87,7 +87,7 @@ def test_dump_continues_while_segments_are_merged(directory: Path) -> None:
         log.roll_if_due(NO_LIMIT)
     items = inspection.dump(str(directory))
     first = next(items)
-    assert LogCleaner(1 << 20, None, (1, 2)).clean(log, KeyColumns("key", ("value",)), 0, 6, None)
+    assert LogCleaner(1 << 20, None, (1, 2)).clean(log, 0, 6, None)
     assert dumped_offsets([first, *items]) == list(range(6))
 
 

@@ -15,10 +15,10 @@ import pytest
 
 from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format.batch_header import unpack_headers
+from rayqueue.format.batch_header import SPARSE_BATCH, BatchLayout, parse_valid_entries
 from rayqueue.format.batches import gap_batch
 from rayqueue.format.ipc import decompressed_size
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
 from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
@@ -140,7 +140,13 @@ def test_read_outside_the_log_raises(directory: Path) -> None:
 
 def test_follower_read_starts_a_gap_batch_at_the_requested_offset(directory: Path) -> None:
     log = open_log(directory)
-    log.append([gap_batch(DEFAULT_SCHEMA, 0, 9, 3, 1000), batch(10, 5, epoch=3)], 0)
+    log.append(
+        [
+            gap_batch(UNTYPED_SCHEMA.stored(SPARSE_BATCH), BatchLayout(0, SPARSE_BATCH), 0, 9, 3, 1000),
+            batch(10, 5, epoch=3),
+        ],
+        0,
+    )
     found = log.read_for_follower(4, NO_LIMIT, NO_LIMIT)
     (gap,) = parse_log_batches(found.entries, found.data)
     assert (gap.header.base_offset, gap.header.last_offset, gap.header.leader_epoch) == (4, 9, 3)
@@ -559,7 +565,7 @@ def test_reset_forgets_everything_except_the_tombstone_horizon(directory: Path, 
     log = open_log(directory)
     assert (log.start_offset, log.end_offset, log.tombstone_horizon) == (start, start, 50)
     assert log.leader_epochs == [] and log.latest_snapshot() is None and not segment_files(directory)
-    assert unpack_headers(log.append([batch(start)], 0))[0][0].base_offset == start
+    assert parse_valid_entries(log.append([batch(start)], 0))[0].base_offset == start
 
 
 # Quarantine and deletion

@@ -11,16 +11,16 @@ import pytest
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format import mapped
 from rayqueue.format.batches import decode, unpack_entries
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.mapped import MappedLog
-from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.format.segment import LogSlice
-from rayqueue.server.storage.cleaner import KeyColumns, LogCleaner
+from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import marker_path, quarantine
 from tests.unit.storage.harness import NO_LIMIT, FastFiles, batch_of, fill, flip_bit, open_log, record, segment_files
 
 
 def values(found: LogSlice) -> list[bytes]:
-    batches = decode(found.data, unpack_entries(found.entries), DEFAULT_SCHEMA)
+    batches = decode(found.data, unpack_entries(found.entries), UNTYPED_SCHEMA)
     return [value for rows in batches for value in rows["value"].to_pylist()]
 
 
@@ -57,7 +57,7 @@ def test_decoded_records_outlive_truncation_deletion_and_the_reader(directory: P
     log, reader = open_log(directory), MappedLog(str(directory), 0)
     fill(log, 20, size=10_000)
     found = reader.read(0, NO_LIMIT, 20)
-    batches = decode(found.data, unpack_entries(found.entries), DEFAULT_SCHEMA)
+    batches = decode(found.data, unpack_entries(found.entries), UNTYPED_SCHEMA)
     reader.release()
     log.truncate(1)
     log.delete_before(1)
@@ -90,7 +90,7 @@ def test_reader_continues_in_a_compacted_segment(directory: Path) -> None:
     log.append([batch_of(offset, [(b"k", b"%d" % offset)]) for offset in range(10)], 0)
     log.roll_if_due(NO_LIMIT)
     assert values(reader.read(0, 1, 10)) == [b"0"]
-    assert LogCleaner(1 << 20, None, (1, 2)).clean(log, KeyColumns("key", ("value",)), 0, 10, None)
+    assert LogCleaner(1 << 20, None, (1, 2)).clean(log, 0, 10, None)
     assert values(reader.read(1, NO_LIMIT, 10)) == [b"9"]
 
 
