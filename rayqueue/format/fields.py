@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
-from rayqueue.errors import IncompatibleSchema, SchemaMismatch
+from rayqueue.errors import IncompatibleSchema
 from rayqueue.format.column_types import ColumnType, is_list, with_fields
 from rayqueue.format.schema_changes import (
     ROOT_ID,
@@ -27,7 +27,7 @@ from rayqueue.format.schema_changes import (
     ReorderFields,
     WidenField,
 )
-from rayqueue.format.schemas import parse_columns
+from rayqueue.format.schemas import deserialize_schema
 
 
 class SchemaField:
@@ -125,7 +125,7 @@ class FieldTree:
         return pa.schema([child.to_field() for child in self.root.children])
 
     def apply(self, changes: Sequence[FieldChange], is_complete: bool = True) -> list[str]:
-        """Makes this tree the next version, and returns one sentence for each change. The changes may be hostile.
+        """Makes this tree the next version, and returns one sentence for each change.
 
         Names must be distinct only after the last change, so two fields can exchange their names. If
         `is_complete` is false, further changes belong to the same version, and the names are not checked.
@@ -251,13 +251,11 @@ def _is_wider(old: pa.DataType, new: pa.DataType) -> bool:
 
 
 def _parse_field(data: bytes) -> pa.Field:
-    try:
-        (field,) = parse_columns(data)
-    except SchemaMismatch as error:
-        raise IncompatibleSchema(str(error)) from error
-    except ValueError:
-        raise IncompatibleSchema("A change must describe exactly one field.") from None
-    return field
+    """Returns the field of a change, with no metadata other than that of its type."""
+    columns = deserialize_schema(data)
+    if len(columns) != 1:
+        raise IncompatibleSchema(f"A change must describe one field, not {len(columns)}.")
+    return ColumnType(columns.field(0)).to_field()
 
 
 def _reorder(struct: SchemaField, names: Sequence[str]) -> None:

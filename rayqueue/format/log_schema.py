@@ -41,7 +41,8 @@ from rayqueue.format.batch_header import (
 from rayqueue.format.column_types import ColumnType, boolean_values, fixed_width_values, validity
 from rayqueue.format.fields import FieldTree, SchemaField
 from rayqueue.format.former_names import FormerNames
-from rayqueue.format.schema_changes import MAX_FIELD_IDS, UNTYPED, FieldChange, SchemaDefinition
+from rayqueue.format.ipc import check_schema_message
+from rayqueue.format.schema_changes import MAX_FIELD_IDS, UNTYPED, AddField, FieldChange, SchemaDefinition, WidenField
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
     HEADERS_TYPE,
@@ -50,6 +51,7 @@ from rayqueue.format.schemas import (
     deserialize_schema,
     log_field,
     metadata_column,
+    rejecting_invalid_schemas,
     sparse_schema,
 )
 
@@ -344,14 +346,21 @@ def evolve(definition: SchemaDefinition, changes: Sequence[FieldChange]) -> dict
     """
     tree = field_tree(definition)
     columns = {column.name: column for column in tree.root.children}
-    tree.apply(changes)
-    if len(tree.fields) > MAX_FIELD_IDS and len(tree.fields) > len(field_tree(definition).fields):
-        raise IncompatibleSchema(
-            f"The topic would have {len(tree.fields)} fields, including nested and dropped ones, but the limit is "
-            f"{MAX_FIELD_IDS}. Put further fields into a JSON column, or create a new topic."
-        )
+    id_count = len(tree.fields)
     try:
-        check_columns(tree.columns())
+        with rejecting_invalid_schemas():
+            for change in changes:
+                if isinstance(change, (AddField, WidenField)):
+                    check_schema_message(change.field)
+            tree.apply(changes)
+            if len(tree.fields) > max(MAX_FIELD_IDS, id_count):
+                raise IncompatibleSchema(
+                    f"The topic would have {len(tree.fields)} fields, including nested and dropped ones, but the limit "
+                    f"is {MAX_FIELD_IDS}. Put further fields into a JSON column, or create a new topic."
+                )
+            check_columns(tree.columns())
+    except IncompatibleSchema:
+        raise
     except SchemaMismatch as error:
         raise IncompatibleSchema(str(error)) from error
     return {name: column.name for name, column in columns.items() if not column.dropped}

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import base64
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 import pyarrow as pa
@@ -113,7 +114,7 @@ def check_columns(schema: pa.Schema) -> pa.Schema:
     Raises:
         SchemaMismatch: A log cannot use the schema.
     """
-    try:
+    with rejecting_invalid_schemas():
         columns = deserialize_schema(serialize_schema(opaque_columns(schema)))
         stored = deserialize_schema(serialize_schema(pa.schema([log_field(ColumnType(field)) for field in columns])))
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in stored.types], schema=stored)
@@ -121,11 +122,18 @@ def check_columns(schema: pa.Schema) -> pa.Schema:
             column.validate(full=True)
         for field in stored:
             declared_type(field)
+    return columns
+
+
+@contextmanager
+def rejecting_invalid_schemas() -> Iterator[None]:
+    """Turns every error of a block that works on a client's schema into `SchemaMismatch`."""
+    try:
+        yield
     except SchemaMismatch:
         raise
     except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
         raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error
-    return columns
 
 
 def parse_columns(data: bytes) -> pa.Schema:

@@ -29,6 +29,8 @@ CALLS = {
     "describe_topics": [],
     "describe_topic_config": ["t"],
     "alter_topic_config": ["t", {"retention.ms": 1}],
+    "alter_topic_schema": ["t"],
+    "describe_schema_history": ["t"],
     "describe_cluster_config": [],
     "alter_cluster_config": [{"retention.ms": 1}],
     "preview_config_change": [{"retention.ms": 1}],

@@ -64,6 +64,7 @@ REQUESTS = {
 ADMIN_ARGUMENTS = {
     "alter_cluster_config": ({"retention.ms": 1},),
     "alter_topic_config": ("t", {"retention.ms": 1}),
+    "alter_topic_schema": ("t",),
     "create_partitions": ("t", 2),
     "create_topic": ("new",),
     "create_topics": ([NewTopic("new")],),
@@ -72,6 +73,7 @@ ADMIN_ARGUMENTS = {
     "delete_records": ({PARTITION: 1},),
     "delete_topic": ("t",),
     "describe_group": ("g",),
+    "describe_schema_history": ("t",),
     "describe_topic": ("t",),
     "describe_topic_config": ("t",),
     "preview_config_change": ({"retention.ms": 1},),

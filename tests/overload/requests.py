@@ -119,10 +119,11 @@ class Builder:
         """Returns a value for a type of msgspec."""
         match kind:
             case inspect.StructType():
-                return [self.native(one.type, (*path, one.name), number) for one in kind.fields]
+                tag = [] if kind.tag is None else [kind.tag]
+                return [*tag, *(self.native(one.type, (*path, one.name), number) for one in kind.fields)]
             case inspect.UnionType():
                 return self.native(kind.types[0], path, number, kind.includes_none)
-            case inspect.ListType():
+            case inspect.ListType() | inspect.VarTupleType():
                 item = kind.item_type
                 return self.items(path, kind.max_length, nullable, lambda at: self.native(item, path, at))
             case inspect.TupleType():

@@ -19,6 +19,7 @@ from rayqueue.cli.formatting import format_json, table_records
 from rayqueue.cli.json_input import parse_rows
 from rayqueue.client.values.coercion import RowValidator, TableConverter
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import leaf_types
 from tests.schemas import typed_schema
 
@@ -141,34 +142,34 @@ def to_datetime(value: date) -> datetime:
     return value.astimezone(UTC) if value.tzinfo else value
 
 
-def batch_of(data: Any, schema: pa.Schema) -> pa.Array:
+def batch_of(data: Any, schema: LogSchema) -> pa.Array:
     return TableConverter(schema, "t").convert(data, 0)["x"]
 
 
-def as_rows(column: pa.Array, schema: pa.Schema) -> pa.Array:
+def as_rows(column: pa.Array, schema: LogSchema) -> pa.Array:
     validator = RowValidator(schema, "t")
     return validator.to_columns([validator.validate(row)[0] for row in pa.table({"x": column}).to_pylist()])[0]
 
 
-def as_dicts(column: pa.Array, schema: pa.Schema) -> pa.Array:
+def as_dicts(column: pa.Array, schema: LogSchema) -> pa.Array:
     return batch_of(pa.table({"x": column}).to_pylist(), schema)
 
 
-def as_arrow(column: pa.Array, schema: pa.Schema) -> pa.Array:
+def as_arrow(column: pa.Array, schema: LogSchema) -> pa.Array:
     return batch_of(pa.table({"x": column}), schema)
 
 
-def as_frame(column: pa.Array, schema: pa.Schema) -> pa.Array:
+def as_frame(column: pa.Array, schema: LogSchema) -> pa.Array:
     return batch_of(pd.DataFrame({"x": pd.arrays.ArrowExtensionArray(column)}), schema)
 
 
-def as_json(column: pa.Array, schema: pa.Schema) -> pa.Array:
+def as_json(column: pa.Array, schema: LogSchema) -> pa.Array:
     zeros = [0] * len(column)
     table = pa.table(
         {"topic": ["t"] * len(column), "partition": zeros, "offset": zeros, "timestamp": zeros, "x": column}
     )
     printed = b"".join(map(format_json, table_records(table, lambda _: "")))
-    return batch_of(parse_rows(printed, pa.schema([schema.field("x")]), 1), schema)
+    return batch_of(parse_rows(printed, pa.schema([schema.stored().field("x")]), 1), schema)
 
 
 def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:

@@ -81,11 +81,21 @@ class Batch:
     time: int = TIME
     attributes: int = 0
     crc: int | None = None
+    schema_version: int = 0
 
     def header(self) -> ProduceBatch:
         crc = crc_of(self.message) if self.crc is None else self.crc
         location = self.topic_id, self.partition, self.leader_epoch
-        return ProduceBatch(*location, *self.producer, self.record_count, self.time, self.time, self.attributes, crc)
+        return ProduceBatch(
+            *location,
+            *self.producer,
+            self.record_count,
+            self.time,
+            self.time,
+            self.attributes,
+            crc,
+            self.schema_version,
+        )
 
 
 def batch_of(topic: TopicInfo, values: list[bytes], **fields: Any) -> Batch:

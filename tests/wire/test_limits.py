@@ -61,7 +61,9 @@ def unbounded_fields(kind: inspect.Type, name: str) -> set[str]:
 
 def test_every_list_and_string_in_a_client_request_has_a_limit():
     found = set().union(*(unbounded_fields(inspect.type_info(api.request), api.name) for api in CLIENT_APIS))
-    assert found == {"TopicSpec.schema", "CommittedOffset.metadata"}  # Their handlers check the size first.
+    # The handlers of these fields check the size first.
+    schema_changes = {"AddField.field", "RenameField.name", "ReorderFields.names", "WidenField.field"}
+    assert found == {"TopicSpec.schema", "CommittedOffset.metadata", *schema_changes}
 
 
 def test_fetch_with_too_many_subscriptions_is_rejected(wire: WireClient, topic: TopicInfo):

@@ -6,7 +6,6 @@ import random
 import struct
 from collections import Counter
 
-import msgspec
 import pyarrow as pa
 import pytest
 
@@ -105,7 +104,9 @@ def create_topic(wire: WireClient, schema: bytes) -> TopicInfo:
 
 def produce_column(wire: WireClient, topic: TopicInfo, column: pa.Array) -> type[errors.RayQueueError] | None:
     rows = pa.record_batch({"x": column, "timestamp": [TIME] * len(column)})
-    return error_of(produce(wire.connect(topic), Batch(topic.topic_id, rows.serialize(), len(column))))
+    return error_of(
+        produce(wire.connect(topic), Batch(topic.topic_id, rows.serialize(), len(column), schema_version=1))
+    )
 
 
 def test_servers_do_not_deserialize_extension_types(wire: WireClient, tmp_path):
@@ -164,10 +165,10 @@ def use_as_replica(definition: SchemaDefinition) -> None:
     if any(getattr(kind, "list_size", 0) > 1000 or "fixed_size_binary" in str(kind) for kind in schema.types):
         return  # A row could take gigabytes.
     columns = [*(pa.nulls(1, kind) for kind in schema.types[:-1]), pa.array([TIME], schema.types[-1])]
-    batch = Batch(b"", pa.RecordBatch.from_arrays(columns, schema=schema).serialize())
+    batch = Batch(b"", pa.RecordBatch.from_arrays(columns, schema=schema).serialize(), schema_version=1)
     with pytest.raises((errors.RecordTooLarge, errors.SchemaMismatch)):  # The size check runs last.
         validator.validate(
-            msgspec.structs.replace(batch.header(), schema_version=1),
+            batch.header(),
             batch.message,
             TopicConfig.parse({"max.message.bytes": 1}),
             TIME,

@@ -34,7 +34,13 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
-from rayqueue.client.admin.schema_changes import SchemaEdit, SchemaVersion, describe_versions, plan_changes, same_type
+from rayqueue.client.admin.schema_changes import (
+    SchemaEdit,
+    SchemaVersion,
+    describe_versions,
+    key_columns_of_matching_versions,
+    plan_changes,
+)
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -250,7 +256,7 @@ class AdminCore:
         attempts = 0
         while True:
             topic = await self._topic(name)
-            definition, changes = topic.schema, plan_changes(name, topic.schema, edit)
+            definition, changes = topic.schema, plan_changes(topic, edit)
             if not changes:
                 return dataclasses.replace(describe_versions(definition)[-1], changes=[])
             request = AlterSchemaRequest(
@@ -717,14 +723,11 @@ def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
         return f"replication factor {replicas}, not {spec.replication_factor}"
     # A service that creates its topic at every start must keep working after the schema has changed.
     requested = deserialize_schema(spec.schema) if spec.schema else None
-    versions = (topic.schema.at_version(version) for version in range(topic.schema.version, 0, -1))
-    matching = [
-        one for one in versions if requested is not None and _same_columns(field_tree(one).columns(), requested)
-    ]
-    if not matching and (topic.typed or requested is not None):
+    key_columns = [] if requested is None else key_columns_of_matching_versions(topic.schema, requested)
+    if not key_columns and (topic.typed or requested is not None):
         existing = field_tree(topic.schema).columns() if topic.typed else None
         return f"{_format_schema(existing)}, not {_format_schema(requested)}"
-    if spec.key_column not in {topic.key_column, *(one.key_column for one in matching)}:
+    if spec.key_column not in (topic.key_column, *key_columns):
         return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
     for name, value in spec.configs.items():
         if _current_setting(topic, name, value) != topic.configs.get(name):
@@ -736,10 +739,6 @@ def _current_setting(topic: TopicInfo, name: str, value: str) -> str:
     """Returns the value of a topic setting, with the current name of a column that it refers to."""
     former_names = LogSchema(topic.schema).former_names if name == "partition.by" else None
     return (former_names and former_names.current.get(value)) or value
-
-
-def _same_columns(left: pa.Schema, right: pa.Schema) -> bool:
-    return bool(left == right) and all(map(same_type, left, right))
 
 
 def _format_schema(schema: pa.Schema | None) -> str:

@@ -25,9 +25,11 @@ from rayqueue.format.schema_changes import (
     RenameField,
     ReorderFields,
     SchemaDefinition,
+    SchemaUpdate,
     WidenField,
 )
 from rayqueue.format.schemas import serialize_schema
+from rayqueue.protocol.controller import TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
 FieldPath = str | tuple[str, ...]
@@ -90,6 +92,20 @@ def describe_versions(definition: SchemaDefinition) -> list[SchemaVersion]:
     return versions
 
 
+def key_columns_of_matching_versions(definition: SchemaDefinition, columns: pa.Schema) -> list[str]:
+    """Returns the name of the key column in each version of a schema that has exactly the given opaque columns."""
+    if not definition.typed:
+        return []
+    tree, key_columns = field_tree(definition.at_version(1)), []
+    for update in (SchemaUpdate((), definition.first_key_column, 0), *definition.updates):
+        tree.apply(update.changes)
+        if [column.name for column in tree.root.children] == columns.names:
+            existing = tree.columns()
+            if existing == columns and all(map(_same_type, existing, columns)):
+                key_columns.append(update.key_column)
+    return key_columns
+
+
 class SchemaEdit(NamedTuple):
     """The arguments of `AdminClient.alter_topic_schema`, which describes them."""
 
@@ -105,11 +121,9 @@ class SchemaEdit(NamedTuple):
         """Checks and copies the arguments.
 
         Raises:
-            ConfigError: An argument has the wrong type, or there is no argument.
+            ConfigError: An argument has the wrong type.
             SchemaMismatch: No topic can have `schema`.
         """
-        if all(argument is None for argument in (add, rename, drop, widen, make_optional, schema)):
-            raise ConfigError("The call changes nothing. Pass add, rename, drop, widen, make_optional or schema.")
         return cls(
             _items(add, "add"),
             _items(rename, "rename"),
@@ -120,25 +134,31 @@ class SchemaEdit(NamedTuple):
         )
 
 
-def plan_changes(topic: str, definition: SchemaDefinition, edit: SchemaEdit) -> tuple[FieldChange, ...]:
+def plan_changes(topic: TopicInfo, edit: SchemaEdit) -> tuple[FieldChange, ...]:
     """Returns the changes that an edit makes to the current version. There are none if it has the wanted schema.
 
     Raises:
         IncompatibleSchema: The topic is untyped, a field does not exist, or a change breaks a rule.
         ConfigError: An argument has the wrong type.
     """
+    definition = topic.schema
     if not definition.typed:
         raise IncompatibleSchema(
-            f"Topic {topic!r} is untyped, so it has no schema to change. Create a topic with a schema instead."
+            f"Topic {topic.name!r} is untyped, so it has no schema to change. Create a topic with a schema instead."
         )
     changes = _Planner(field_tree(definition)).plan(edit)
     if edit.schema is not None:
         tree = field_tree(definition)
         tree.apply(changes, is_complete=False)
         changes += _Planner(tree).plan_schema(edit.schema)
+    # The controller repeats these checks, but its errors do not have the attribute `field`.
     new_names = evolve(definition, changes)
     if definition.key_column and definition.key_column not in new_names:
         raise incompatible(definition.key_column, "it is the topic's key column, which cannot be dropped")
+    if (partition_by := topic.configs.get("partition.by")) and partition_by not in new_names:
+        raise incompatible(
+            partition_by, "it chooses the partition of each record. Change the setting partition.by first"
+        )
     return tuple(changes)
 
 
@@ -233,7 +253,7 @@ class _Planner:
         elif same_container and old.children:
             for old_child, new_child in zip(old.children, child_fields(new), strict=True):
                 self._match(old_child, new_child, widens_only)
-        elif not same_type(old.to_field(), new):
+        elif not _same_type(old.to_field(), new):
             check_widening(old.path, old.to_field(), new)
             self._changes.append(WidenField(old.id, serialize_schema(pa.schema([new]))))
 
@@ -256,7 +276,7 @@ class _Planner:
             self._changes.append(ReorderFields(old.id, tuple(names)))
 
 
-def same_type(left: pa.Field, right: pa.Field) -> bool:
+def _same_type(left: pa.Field, right: pa.Field) -> bool:
     """Returns whether two opaque fields have the same type, including the extension types that Arrow's `==` ignores."""
 
     def extensions(declared: pa.Field) -> list[Any]:

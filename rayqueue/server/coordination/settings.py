@@ -221,11 +221,7 @@ def _check_topics(state: ClusterState, config: BrokerConfig) -> None:
     minimum = config.topic_defaults.get(MIN_INSYNC_REPLICAS)
     has_new_minimum = minimum != state.topic_defaults.get(MIN_INSYNC_REPLICAS)
     kinds = {
-        (
-            frozenset(topic.overrides.items()),
-            topic.smallest_factor,
-            topic.name in INTERNAL_TOPICS
-        ): topic
+        (frozenset(topic.overrides.items()), topic.smallest_factor, topic.name in INTERNAL_TOPICS): topic
         for topic in state.topics.values()
     }
     for topic in kinds.values():

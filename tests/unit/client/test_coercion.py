@@ -173,7 +173,7 @@ def validate(**row: Any) -> int:
 def test_valid_row_converts_to_columns(row: dict[str, Any]) -> None:
     assert validate(**row) > 0
     columns = RowValidator(SCHEMA, "t").to_columns([{"name": "n", **row}])
-    assert [column.type for column in columns] == SCHEMA.types[:-1]
+    assert [column.type for column in columns] == SCHEMA.stored().types[:-1]
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ ROWS = [{"name": "a", "delay": 3, "speed": 1.5}, {"name": "b", "delay": None, "s
 )
 def test_all_forms_become_the_same_batch(data: Any) -> None:
     batch = convert(data)
-    assert batch.schema == TYPED
+    assert batch.schema == TYPED.stored()
     assert batch.select(USER.names).to_pylist() == ROWS
     assert batch.column("timestamp").cast(pa.int64()).to_pylist() == [NOW, NOW]
 
@@ -305,7 +305,7 @@ def test_unsupported_data_is_rejected(data: Any) -> None:
         {"name": ["a", None]},
         {"name": pa.array([b"\xff", b"a"])},
         {"other": [1, 2]},
-        {"key": [b"a", b"b"]},
+        {"key": [1.5, 2.5]},
     ],
 )
 def test_incompatible_column_is_rejected(change: dict[str, Any]) -> None:
@@ -385,7 +385,7 @@ def test_duplicate_columns_are_rejected() -> None:
 
 def test_untyped_tables_have_value_and_text_is_bytes() -> None:
     batch = convert(
-        [{"value": "é", "key": "k", "headers": {"h": "1"}}, {"value": None, "headers": [("a", b"")]}], DEFAULT_SCHEMA
+        [{"value": "é", "key": "k", "headers": {"h": "1"}}, {"value": None, "headers": [("a", b"")]}], UNTYPED_SCHEMA
     )
     assert batch.schema == DEFAULT_SCHEMA
     assert batch.column("value").to_pylist() == ["é".encode(), None]

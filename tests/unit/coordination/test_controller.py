@@ -48,6 +48,7 @@ from rayqueue.server.coordination.metadata import (
     LoweredMinIsrRecord,
     MetadataImage,
     Record,
+    SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
 )
@@ -495,7 +496,8 @@ def test_snapshot_is_equivalent_to_log(seed: int) -> None:
 
 def test_random_snapshots_cover_every_record_type() -> None:
     # A snapshot omits an unregistered coordinator, and test_drains covers the snapshots of a recovery.
-    kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord}
+    # A snapshot has the schema changes of a topic in its TopicRecord.
+    kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, SchemaRecord}
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}

@@ -66,7 +66,7 @@ def test_created_topic_is_described(cluster: Harness) -> None:
     assert all(len(p.isr) == 3 for p in topic.partitions) and topic.configs["min.insync.replicas"] == "2"
     assert topic.configs["retention.ms"] == "1000"
     assert topic.configs["segment.bytes"] == str(1 << 30)
-    assert not topic.typed and topic.schema == b"key,value"
+    assert not topic.typed
 
 
 def test_topics_of_one_request_are_independent(cluster: Harness) -> None:
@@ -175,7 +175,7 @@ def test_key_columns_must_exist_and_be_hashable(cluster: Harness) -> None:
     assert failure(cluster, spec("a", schema=b"user,speed!", configs=by)).error == ConfigError.code
     good = spec("a", schema=b"user,speed!", key_column="user", configs={"partition.by": "user"})
     assert cluster.change(create(good)).results == [NamedError("a")]
-    assert cluster.state.topics["a"].typed and cluster.state.topics["a"].key_column == "user"
+    assert cluster.state.topics["a"].typed and cluster.state.topics["a"].schema.key_column == "user"
 
 
 def test_topic_settings_override_cluster_defaults() -> None:

@@ -27,6 +27,7 @@ from rayqueue.format.batch_header import (
 )
 from rayqueue.format.batches import Entries, decode, encode_batch, gap_batch, is_gap, unpack_entries
 from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from tests.schemas import typed_schema
 from tests.unit.storage.harness import batch, expected
 
@@ -143,10 +144,10 @@ def test_log_append_time_replaces_the_timestamps() -> None:
 def test_gap_and_control_batches_have_no_rows() -> None:
     gap, control = (
         gap_batch(UNTYPED_SCHEMA.stored(SPARSE_BATCH), BatchLayout(0, SPARSE_BATCH), 5, 9, 1, 0),
-        stored(ROWS[:0], 0, CONTROL_BATCH),
+        stored(pa.RecordBatch.from_pylist([], DEFAULT_SCHEMA), 0, CONTROL_BATCH),
     )
     assert is_gap(gap.header) and not is_gap(control.header)
-    assert [decode(*joined(one), ROWS.schema)[0].num_rows for one in (gap, control)] == [0, 0]
+    assert [decode(*joined(one), UNTYPED_SCHEMA)[0].num_rows for one in (gap, control)] == [0, 0]
 
 
 def test_decode_detects_a_flipped_bit_in_any_byte() -> None:

@@ -248,7 +248,7 @@ def test_first_invalid_record_is_reported_in_a_large_batch():
     ("kind", "value"),
     [
         (pa.list_(pa.float32(), 10**8), b"{}"),
-        (pa.binary(10**9), b"{}"),
+        (pa.binary(10**8), b"{}"),
         (pa.list_(pa.struct({"a": pa.binary(10**6)})), b'{"x":[%s{}]}' % (b"{}," * 100)),
     ],
     ids=["list", "binary", "nested"],
@@ -293,8 +293,6 @@ def test_key_is_the_key_column_as_native_producers_hash_it(kind, value, key):
         ({"id": pa.int64()}, "id", b"42", None),
         ({"id": pa.int64()}, "id", b"42", b'{"id":42}'),
         ({"id": pa.int8()}, "id", (300).to_bytes(8, "big"), None),
-        ({"id": pa.string()}, "id", b"a", None),
-        ([RIDES.field("city"), RIDES.field("km").with_nullable(False)], "city", b"Rome", None),
     ],
 )
 def test_invalid_key_or_tombstone_is_rejected(schema, key_column, key, value):

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, InvalidTimestamp, RecordTooLarge
+from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.records import RecordRun
@@ -40,7 +41,7 @@ def to_arrow(parsed: records.KafkaRecords) -> pa.RecordBatch:
 
 
 def write(batch: pa.RecordBatch, offsets, max_bytes: int = 1 << 30) -> tuple[bytes, int]:
-    run = RecordRun(batch, np.array(offsets), offsets[-1] + 3, 7, False)
+    run = RecordRun(batch, UNTYPED_SCHEMA, np.array(offsets), offsets[-1] + 3, 7, False)
     return records.write_batch(run, *batch.columns[:3], max_bytes)
 
 

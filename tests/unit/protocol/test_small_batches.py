@@ -172,10 +172,10 @@ def test_other_layouts_are_left_to_arrow() -> None:
     many = READ_RECORDS_MAX + 1
     assert read(stored(write_message(None, [b"v"] * many, None, [1] * many)[0], many), many) is None
     message = stored(write_message(*given)[0], 1)
-    for position in (20, 100, 245, 260, 395):
+    for position in (20, 100, 261, 276, 411):
         assert read(message[:position] + bytes([message[position] ^ 4]) + message[position + 1 :], 1) is None, position
     assert read(message[:600], 1) is None
-    for bytes_, length, rows in ((b"", 0, 1), (message, 664, 1), (message, header_length(message), 0)):
+    for bytes_, length, rows in ((b"", 0, 1), (message, 680, 1), (message, header_length(message), 0)):
         assert read_batch(bytes_, length, rows) is None
 
 

@@ -132,7 +132,7 @@ def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
 @pytest.mark.parametrize("codec", ["none", "lz4", "zstd"])
 @pytest.mark.parametrize("rows", [default_rows([b"a", None]), default_rows([bytes(900)] * 500), typed_rows(3)])
 def test_valid_batch_is_read_back_unchanged(rows: pa.RecordBatch, codec: str) -> None:
-    request = describe(serialize(rows, codec), rows.num_rows, codec)
+    request = describe(serialize(rows, codec), rows.num_rows, codec, version=definition_of(rows.schema).version)
     assert consume(*store(validate(rows, codec), request), rows.schema).equals(rows)
 
 
@@ -418,4 +418,4 @@ def test_follower_detects_every_flipped_bit_and_missing_byte() -> None:
 
 def test_follower_rejects_an_unknown_batch_version() -> None:
     with pytest.raises(UnsupportedVersion):
-        parse_log_batches(*replicated(with_version(batch(0), 2)))
+        parse_log_batches(*replicated(with_version(batch(0), 3)))

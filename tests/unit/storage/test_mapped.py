@@ -10,6 +10,7 @@ import pytest
 
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format import mapped
+from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.mapped import MappedLog
@@ -106,7 +107,7 @@ def test_deleted_offset_is_out_of_range(directory: Path) -> None:
 def test_reader_stops_at_a_corrupt_index_entry_or_a_short_file(directory: Path) -> None:
     fill(open_log(directory), 10, size=10_000)
     reader, (path,) = MappedLog(str(directory), 0), segment_files(directory)
-    flip_bit(path.with_suffix(".index"), 3 * 80 + 16)
+    flip_bit(path.with_suffix(".index"), 3 * ENTRY_SIZE + 16)
     assert reader.read(0, NO_LIMIT, 10).next_offset == 3
     os.truncate(path, 70_000)
     assert len(values(reader.read(4, NO_LIMIT, 10))) == 2

@@ -216,7 +216,7 @@ def test_one_flipped_bit_never_changes_or_silently_removes_a_record(data, flushe
 def test_unknown_batch_version_changes_nothing(broker: Path, directory: Path, flushed: bool, unclean: bool) -> None:
     log = open_log(directory)
     fill(log, 2)
-    log.append([with_version(batch(offset), 2) for offset in range(2, 100)], 0)
+    log.append([with_version(batch(offset), 3) for offset in range(2, 100)], 0)
     if flushed:
         log.close()
     assert_rejected(broker, UnsupportedVersion, unclean)
@@ -231,7 +231,7 @@ def test_flipped_bit_in_the_batch_version_is_corruption(broker: Path, directory:
 
 @pytest.mark.parametrize("unclean", [False, True])
 @pytest.mark.parametrize("flushed", [False, True])
-@pytest.mark.parametrize("version", [1, 3])
+@pytest.mark.parametrize("version", [2, 4])
 def test_unknown_checkpoint_version_changes_nothing(broker: Path, version: int, flushed: bool, unclean: bool) -> None:
     directory = log_directory(broker)
     write_log(directory, flushed)
