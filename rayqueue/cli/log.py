@@ -154,7 +154,7 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     offsets = range(header.base_offset, header.base_offset + count)
     if header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
         offsets, table = table.column(-1), table.remove_column(table.num_columns - 1)
-    position = timestamp_position(batch.rows.num_columns, header.attributes)
+    position = timestamp_position(table.num_columns, header.attributes & ~SPARSE_BATCH)
     timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(position)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)

@@ -18,7 +18,6 @@ from rayqueue.client.admin.descriptions import (
     GroupOffset,
     OffsetReset,
     describe_partition,
-    user_schema,
 )
 from rayqueue.client.admin.settings import describe_topic_config
 from rayqueue.client.values.schema_text import parse_schema
@@ -29,6 +28,7 @@ from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.security import not_a_write
 from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
 from rayqueue.format.column_types import ColumnType
+from rayqueue.format.log_schema import field_tree
 from rayqueue.health.status import PartitionStatus
 from rayqueue.types import TopicPartition
 
@@ -243,7 +243,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "key_column": topic.info.key_column,
             "columns": [
                 {"name": field.name, "type": str(ColumnType(field)), "nullable": field.nullable}
-                for field in user_schema(topic.info) or ()
+                for field in (field_tree(topic.info.schema).columns() if topic.info.typed else ())
             ],
             "settings": list(describe_topic_config(topic.info).values()),
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],

@@ -75,7 +75,7 @@ class FormerNames:
         translated: dict[Any, Any] = {}
         former_name = {}
         for given, value in mapping.items():
-            name = self.current.get(given, given)
+            name: Any = self.current.get(given, given)
             if name is None and given in self.current:
                 continue
             if name != given:

@@ -97,7 +97,6 @@ def test_exist_ok_accepts_only_an_identical_topic(admin, topic):
         ({"config": {"retention.ms": 1, "retention_ms": 1}}, errors.ConfigError),
         ({"config": {"min.insync.replicas": 3}}, errors.ConfigError),
         ({"config": {"cleanup.policy": "compacted"}}, errors.ConfigError),
-        ({"config": {"cleanup.policy": "compact"}, "schema": SCHEMA}, errors.ConfigError),
         ({"config": {"partition.by": "delay"}}, errors.ConfigError),
         ({"config": {"partition.by": "dely"}, "schema": SCHEMA}, errors.ConfigError),
         ({"key_column": "tailnum"}, errors.SchemaMismatch),

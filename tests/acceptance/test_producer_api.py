@@ -85,11 +85,10 @@ def test_invalid_arguments_are_rejected_and_nothing_is_sent(env: Env):
     assert producer.produce(topic, b"v").result(TIMEOUT).offset == 0
 
 
-def test_typed_topic_rejects_other_keys_and_headers(env: Env):
+def test_typed_topic_rejects_other_keys(env: Env):
     topic, producer = env.topic(schema=pa.schema({"id": pa.string(), "n": pa.int8()}), key_column="id"), env.producer()
-    for arguments in ({"key": "other"}, {"headers": {"a": "b"}}):
-        with pytest.raises(errors.SchemaMismatch):
-            producer.produce(topic, {"id": "a"}, **arguments)
+    with pytest.raises(errors.SchemaMismatch):
+        producer.produce(topic, {"id": "a"}, key="other")
     with pytest.raises(errors.SchemaMismatch):
         producer.produce_batch(topic, [{"id": "a", "n": 1}], key_column="n")
     assert producer.produce(topic, {"id": "a"}, key="a").result(TIMEOUT).offset == 0

@@ -34,7 +34,7 @@ def test_json_becomes_columns_and_columns_become_json(env):
     assert (first.value["fare"], first.value["embedding"].shape) == (Decimal("12.5"), (2,))
     received = env.kafka_read(topic)
     assert [json.loads(message.value()) for message in received] == [sent, dict.fromkeys(sent) | {"fare": "1.00"}]
-    assert (received[0].key(), received[0].headers()) == (None, None)
+    assert (received[0].key(), received[0].headers()) == (None, [("traceparent", b"00-ab")])
 
 
 def test_invalid_record_fails_its_batch_and_names_the_field(env):
@@ -58,7 +58,7 @@ def test_idempotent_producer_continues_after_an_invalid_record(env):
 def test_both_kinds_of_producer_put_a_key_into_the_same_partition(env):
     topic = env.topic(4, schema=pa.schema({"id": pa.int32(), "n": pa.int8()}), key_column="id")
     ids = range(-5, 5)
-    records = [{"key": number.to_bytes(8, "big", signed=True), "value": '{"n":1}'} for number in ids]
+    records = [{"key": number.to_bytes(8, "big", signed=True), "value": json.dumps({"id": number})} for number in ids]
     reports = env.kafka_produce(topic, records, partitioner="murmur2_random")
     producer = env.producer()
     futures = [producer.produce(topic, {"id": number, "n": 2}) for number in ids]

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import pyarrow as pa
 
@@ -34,7 +34,7 @@ from rayqueue.protocol.controller import TopicInfo
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
 FieldPath = str | tuple[str, ...]
 # An Arrow type, its text form such as "list<int32>", or a field whose name is ignored.
-FieldType = pa.DataType | pa.Field | str
+FieldType: TypeAlias = "pa.DataType | pa.Field | str"
 
 
 @dataclass(frozen=True)
