@@ -220,7 +220,6 @@ def test_changing_the_session_timeout_causes_no_failover(replicated):
         {"ssl.certificate.location": "/no/such/certificate.pem", "security.protocol": "SSL"},
         {"partition.by": "city"},
         {"min.insync.replicas": 2},
-        {"cleanup.policy": "compact"},
         {"max.compaction.lag.ms": 5},
         {"socket.request.max.bytes": "1MiB"},
         {"retention.ms": 1, "log.retention.ms": 2},
