@@ -48,11 +48,20 @@ from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server, allocate_lazily
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
 from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
 from rayqueue.server.coordination.metadata import ClusterState, Record, SettingsRecord
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
-from rayqueue.server.data_files import read_json, read_port, write_file, write_json
+from rayqueue.server.data_files import (
+    FEATURE_LEVEL_FILE,
+    StoredFeatureLevel,
+    check_member_directory,
+    read_json,
+    read_port,
+    write_file,
+    write_json,
+)
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
 
 log = logging.getLogger(__name__)
@@ -160,6 +169,7 @@ class Actor(ABC, Generic[Options]):
         self.disk_probe = DiskProbe()
         self._loop_delay = Histogram()
         self._started_ms = wall_ms()
+        self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
         self._status: tuple[str, BaseException | None] = ("starting", None)
         self._locks: list[ProcessLock] = []
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -233,6 +243,7 @@ class Actor(ABC, Generic[Options]):
             disk_problem=self.disk_probe.problem,
             rejections=self.server.rejections.rejections(),
             pending_settings=self.pending_settings,
+            release=THIS_RELEASE,
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:
@@ -389,6 +400,20 @@ class Actor(ABC, Generic[Options]):
         path = str(self.options.directory / name)
         self.spawn(self.disk_probe.run(files, path, lambda: self.options.config.log_io_timeout_ms / 1000, check_room))
 
+    def store_feature_level(self, level: int) -> None:
+        """Writes the cluster's level to the directory in the background. The caller must hold the directory's lock."""
+
+        def store() -> None:
+            path = self.options.directory / FEATURE_LEVEL_FILE
+            try:
+                write_json(path, StoredFeatureLevel(level))
+            except StorageError as error:  # The metadata log still keeps an older release out.
+                log.warning("Failed to store the feature level: %s", error)
+
+        if level > self._stored_level:
+            self._stored_level = level
+            self.run_blocking(store)
+
     def halt(self, error: RayQueueError) -> None:
         """Stops serving permanently and reports why. The process keeps its lock, because a restart would not help."""
         self.set_failed(error)
@@ -411,11 +436,15 @@ class Actor(ABC, Generic[Options]):
 
     async def _main(self) -> None:
         self._heartbeat(time.monotonic())
-        self.spawn(self.run())
+        self.spawn(self._run_if_supported())
         await self._stop_requested.wait()
         await self._begin_closing()
         await _cancel(asyncio.all_tasks() - {asyncio.current_task()})
         await asyncio.sleep(0)  # Closed transports release their sockets in the next iteration.
+
+    async def _run_if_supported(self) -> None:
+        await self.retry(lambda: self.run_blocking(check_member_directory, self.options.directory))
+        await self.run()
 
     def _heartbeat(self, due_s: float) -> None:
         now_s, interval_s = time.monotonic(), min(self.config.broker_heartbeat_interval_ms / 1000, LOCK_HEARTBEAT_MAX_S)

@@ -173,6 +173,7 @@ class Broker(BrokerActor):
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         options = self.options
+        self.store_feature_level(state.feature_level)
         # In a new cluster, the console waits for the replica actors, so that it does not delay their start.
         self._needs_console = (
             options.config.console_enable

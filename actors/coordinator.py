@@ -506,6 +506,7 @@ class Coordinator(Actor[CoordinatorOptions]):
     def _on_commit(self, node: CoordinatorNode) -> None:
         state = node.image.state
         self._set_cluster_id(state.cluster_id)
+        self.store_feature_level(state.feature_level)
         # The replay after a restart repeats settings that are older than those of the start.
         if state.settings.version >= self.options.settings.version and state.settings != self._settings:
             self._on_settings_changed(state)
@@ -639,6 +640,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             sessions=set(state.sessions),
             problems=placement.problems + unregistered + quorum.unresponsive_voters(UNRESPONSIVE_MS),
             voters=sorted(voter.coordinator_id for voter in quorum.membership.voters),
+            feature_level=state.feature_level,
         )
 
     def _overview(self) -> ClusterOverview:

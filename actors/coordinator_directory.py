@@ -3,6 +3,7 @@
 <data_dir>/coordinator-<id>/
   lock
   identity.json         the cluster id, and the directory id that identifies this replica in the Raft quorum
+  feature-level.json    the last known feature level of the cluster
   coordinators.json     the last known addresses of the coordinators
   ports/coordinator
   metadata/             see `raft.storage`

@@ -194,7 +194,7 @@ class GroupCoordinator(BrokerActor):
             shard = self._shard_of(request.group_id)
         except NotGroupCoordinator as error:
             response = groups.heartbeat_error(request.group_id, request.member_id, groups.NO_EPOCH, error)
-            connection.respond(correlation_id, response)
+            connection.respond(rpc.GROUP_HEARTBEAT, correlation_id, response)
             return
         stream.handle(shard, request)
 
@@ -229,14 +229,14 @@ class HeartbeatStream:
 
     def _respond(self, response: rpc.GroupHeartbeatResponse) -> None:
         self._connection.request_finished()
-        self._connection.respond(self._correlation_id, response)
+        self._connection.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
 
     def push(self, response: rpc.GroupHeartbeatResponse) -> None:
         """Sends an unsolicited response. Backpressure cannot limit these, so a stalled member is disconnected."""
         connection = self._connection
         self._unread_pushes = 0 if connection.writable else self._unread_pushes + 1
         if self._unread_pushes <= MAX_UNREAD_PUSHES:
-            connection.respond(self._correlation_id, response)
+            connection.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
         elif not connection.closed:
             log.warning("Closed the connection of %r, which does not read its group assignments", connection)
             connection.close()

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors
 from rayqueue._internal import fork_detection  # noqa: F401
+from rayqueue._internal.version import __version__
 from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
 
@@ -40,8 +41,6 @@ if TYPE_CHECKING:
     from rayqueue.data.train import train_iterator
     from rayqueue.data.writer import TopicWrite, written_by
     from rayqueue.producer import Producer
-
-__version__ = "0.1.0"
 
 __all__ = [
     "OFFSET_BEGINNING",

@@ -332,6 +332,7 @@ def start(
             supplied before.
         StorageError: The data directory is in use, is not writable, or has lost its metadata.
         ClusterMismatch: The data directories belong to different clusters.
+        UnsupportedVersion: The data directory is too old or too new for this release. Nothing was changed.
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
         RequestTimeout: A process did not become ready in time. An existing cluster continues to start.
     """

@@ -42,7 +42,7 @@ class RawConnection:
     def send(self, api: Api[Any, Any], request: Any, buffers: Sequence[pa.Buffer] = ()) -> None:
         """Sends a request, and blocks while the server does not read."""
         self._correlation_id += 1
-        header = REQUEST_HEADER.pack(api.key, api.version, self._correlation_id, NO_CLIENT_ID)
+        header = REQUEST_HEADER.pack(api.key, api.max_version, self._correlation_id, NO_CLIENT_ID)
         self._write(framing.build_frame(header, encode(request), buffers))
 
     def receive(self, timeout_s: float = TIMEOUT_S) -> tuple[bytes, list[pa.Buffer]]:

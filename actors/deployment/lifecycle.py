@@ -239,7 +239,7 @@ def _apply_to_running_cluster(name: str, settings: StartSettings) -> None:
     _call_active(name, "apply_settings", settings)
     reports = ray_actors.reports(ray_actors.find_all(name, "coordinator") | ray_actors.find_all(name, "broker"))
     pending = {setting for report in reports.values() for setting in report.pending_settings}
-    if waiting := sorted(pending.intersection(settings.changes or ())):
+    if waiting := sorted(pending.intersection(settings.changes)):
         log.warning("The change of %s is stored and waits for a restart. See 'rayqueue status'.", ", ".join(waiting))
 
 

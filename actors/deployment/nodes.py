@@ -21,7 +21,14 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, RayQueueError, StorageError
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterMismatch,
+    ConfigError,
+    RayQueueError,
+    StorageError,
+    UnsupportedVersion,
+)
 from rayqueue.server.coordination.planner import Node, eligible_nodes, least_loaded
 from rayqueue.server.options import MetadataReplica
 
@@ -172,9 +179,14 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for module in ("coordinator", "group_coordinator", "partition_replica", "deployment.ray_actors"):
                 importlib.import_module(f"rayqueue.actors.{module}")
-            from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, read_token
+            from rayqueue.errors import UnsupportedVersion
+            from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
+        try:
+            check_data_dir(root)
+        except UnsupportedVersion as error:
+            return {**result, "unsupported": str(error)}
         tokens = {"token": read_token(root / CLIENT_TOKEN_FILE), "member_token": read_token(root / MEMBER_TOKEN_FILE)}
         return {**result, **tokens}
 
@@ -185,7 +197,8 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
     """Returns the result of a probe without waiting for it.
 
     The report's error is `BrokerNotAvailable` if the node has not responded, `StorageError` if the data directory
-    cannot be used there, and `ConfigError` if the node cannot run this release.
+    cannot be used there, `UnsupportedVersion` if that directory is too old or too new, and `ConfigError` if the node
+    cannot run this release.
     """
     try:
         result = ray.get(task, timeout=0)
@@ -197,6 +210,9 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
     except ray.exceptions.RayError as error:
         return dataclasses.replace(node, error=BrokerNotAvailable(f"No response from node {node}: {first_line(error)}"))
     version, import_error = result.pop("version", ""), result.pop("import_error", "")
+    unsupported = result.pop("unsupported", "")
+    if version == rayqueue.__version__ and unsupported:
+        return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
     if version == rayqueue.__version__ and not import_error:
         return dataclasses.replace(node, is_usable=True, **result)
     finding = f"cannot import rayqueue ({import_error})" if import_error else f"has rayqueue {version}"

@@ -104,7 +104,7 @@ class Coordinator(_RayActor):
             return str(error)
 
     def apply_settings(self, request: StartSettings) -> None:
-        self._server.call_coroutine(partial(self._server.check_tls_files, request.changes or {}))
+        self._server.call_coroutine(partial(self._server.check_tls_files, request.changes))
         self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
 
     def ensure_brokers(self, minimum: int | None) -> None:

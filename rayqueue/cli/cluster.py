@@ -127,7 +127,7 @@ def start(
             cluster,
             brokers,
             data_dir,
-            config or None,
+            config,
             node_selector=node_selector or None,
             stay=True,
             preferred_port=KAFKA_PORT,

@@ -24,7 +24,8 @@ from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
 from rayqueue.config.broker import default_data_dir
-from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError
+from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError, UnsupportedVersion
+from rayqueue.server.data_files import check_data_dir
 
 if TYPE_CHECKING:
     from rayqueue.admin import ClusterDescription
@@ -276,6 +277,10 @@ def _check_shared_memory(path: Path) -> Check:
 
 
 def _check_data_dir(path: Path) -> Check:
+    try:
+        check_data_dir(path)
+    except UnsupportedVersion as error:
+        return Check("data directory", FAIL, str(error))
     existing = _nearest_existing(path)
     try:
         tempfile.TemporaryFile(dir=existing).close()

@@ -20,6 +20,7 @@ from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
 from rayqueue.cli.options import confirm, json_option, parsed_by
 from rayqueue.errors import StorageError
+from rayqueue.server.data_files import check_data_dir
 
 if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
     from rayqueue.cli.formatting import Formatter, Record
@@ -253,6 +254,7 @@ def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
     if path.parent.name != "partitions" or not _PARTITION_DIRECTORY.fullmatch(path.name):
         raise click.UsageError(f"{path} is not a directory of the form BROKER/partitions/TOPIC-ID-PARTITION.")
     broker = path.parent.parent
+    check_data_dir(broker)
     if broker.exists() and broker.stat().st_uid != os.geteuid():
         raise StorageError(
             f"Run this command as the owner of {broker}. The broker could not read another user's files."
@@ -314,6 +316,7 @@ def _find_logs(path: Path) -> list[Path]:
     """
     from rayqueue.format.checkpoint import CHECKPOINT_FILE
 
+    check_data_dir(path)
     if not path.is_dir() or _segments(path):
         return [path]
     # Unlike `Path.rglob`, `os.walk` tolerates directories that are deleted during the search.

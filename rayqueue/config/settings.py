@@ -79,6 +79,7 @@ class Setting:
         convert_alias: Converts a value that was given under an alias, if the alias has another unit or range.
         secret: Whether the value must never be displayed.
         scope: When a change takes effect. It has no meaning for the settings of clients.
+        level: The feature level that a cluster needs to store the setting, because older releases do not know it.
     """
 
     name: str
@@ -89,6 +90,7 @@ class Setting:
     convert_alias: Validator | None
     secret: bool
     scope: Scope
+    level: int
 
     @property
     def attribute(self) -> str:
@@ -105,10 +107,11 @@ def setting(
     convert_alias: Validator | None = None,
     secret: bool = False,
     scope: Scope = Scope.DYNAMIC,
+    level: int = 1,
 ) -> Any:
     """Declares a field of a `Config` class as a `Setting`. A `secret` value does not appear in the `repr`."""
     return dataclasses.field(
-        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope)}
+        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope, level)}
     )
 
 

@@ -26,8 +26,6 @@ from rayqueue.errors import (
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
 from rayqueue.net.framing import (
-    NO_CLIENT_ID,
-    REQUEST_HEADER,
     RESPONSE_HEADER,
     RESPONSE_HEADER_END,
     SIZE,
@@ -274,7 +272,7 @@ class ClientConnection(FramedConnection):
         if self.closed:
             raise type(self.error)(str(self.error))
         loop = asyncio.get_running_loop()
-        correlation_id = self._new_correlation_id(api)
+        correlation_id = self._new_correlation_id()
         future: asyncio.Future[Response] = loop.create_future()
         self._calls[correlation_id] = api, future
         timer = loop.call_later(timeout_s, self._expire, correlation_id, timeout_s)
@@ -293,24 +291,26 @@ class ClientConnection(FramedConnection):
         `on_response` receives each response and its buffers. If the server responds with an error, or `on_response`
         raises a `RayQueueError`, the connection closes with that `error`.
         """
-        correlation_id = self._new_correlation_id(api)
-        self._streams[correlation_id] = api, on_response
+        correlation_id = self._new_correlation_id()
         self.send(api, request, correlation_id=correlation_id)
+        self._streams[correlation_id] = api, on_response
         return correlation_id
 
     def send(
         self, api: Api[Request, Any], request: Request, buffers: Sequence[Buffer] = (), correlation_id: int = 0
     ) -> None:
-        """Sends a one-way request, or a further request of a stream. Does nothing if the connection is closed."""
-        if api is HANDSHAKE:
-            header = framing.handshake_header(correlation_id, self._client_id)
-        else:
-            header = REQUEST_HEADER.pack(api.key, api.version, correlation_id, NO_CLIENT_ID)
-        self.write(framing.build_frame(header, encode(request), buffers))
+        """Sends a one-way request, or a further request of a stream. Does nothing if the connection is closed.
 
-    def _new_correlation_id(self, api: Api[Any, Any]) -> int:
-        if api is not HANDSHAKE:
-            framing.check_version(api, self.handshake)
+        Raises:
+            UnsupportedVersion: The peer's release cannot handle the request.
+        """
+        if api is HANDSHAKE:
+            self.write(framing.build_frame(framing.handshake_header(correlation_id, self._client_id), encode(request)))
+        else:
+            version = framing.negotiate_version(api, self.handshake)
+            self.write(framing.request_frame(api, version, correlation_id, request, buffers))
+
+    def _new_correlation_id(self) -> int:
         while True:
             self._next_correlation_id = self._next_correlation_id % framing.MAX_CORRELATION_ID + 1
             if self._next_correlation_id not in self._streams:

@@ -76,7 +76,7 @@ def build_frame(header: bytes, message: bytes, buffers: Sequence[Buffer] = ()) -
 def handshake_header(correlation_id: int, client_id: str) -> bytes:
     """Returns the request header of the handshake. No other native request repeats the client id."""
     name = client_id.encode()[:MAX_CLIENT_ID_BYTES]
-    return REQUEST_HEADER.pack(HANDSHAKE.key, HANDSHAKE.version, correlation_id, len(name)) + name
+    return REQUEST_HEADER.pack(HANDSHAKE.key, HANDSHAKE.max_version, correlation_id, len(name)) + name
 
 
 def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, list[Buffer]]:
@@ -111,14 +111,30 @@ def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, l
     return frame[start:end], buffers
 
 
-def check_version(api: Api[Any, Any], handshake: HandshakeResponse) -> None:
-    """Raises `UnsupportedVersion` if the server does not support our version of an RPC."""
+def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
+    """Returns the highest version of an RPC that both this process and the server support.
+
+    Raises:
+        UnsupportedVersion: They have no version in common.
+    """
     lowest, highest = handshake.api_versions.get(api.key, (0, -1))
-    if not lowest <= api.version <= highest:
+    version = min(highest, api.max_version)
+    if version < lowest or version < api.min_version:
+        offer = f"only versions {lowest} to {highest}" if api.key in handshake.api_versions else "no version"
         raise UnsupportedVersion(
-            f"The {handshake.identity.role} does not support version {api.version} of the {api.name} request. Check "
-            "the address, and install the same rayqueue version everywhere."
+            f"The {handshake.identity.role} supports {offer} of the {api.name} request, and this process needs one of "
+            f"versions {api.min_version} to {api.max_version}. Check the address, and upgrade the side that runs the "
+            "older rayqueue release."
         )
+    return version
+
+
+def request_frame(
+    api: Api[Any, Any], version: int, correlation_id: int, request: Any, buffers: Sequence[Buffer]
+) -> list[Buffer]:
+    """Returns the pieces of any request except the handshake. Raises the errors of `Api.encode` and `build_frame`."""
+    header = REQUEST_HEADER.pack(api.key, version, correlation_id, NO_CLIENT_ID)
+    return build_frame(header, api.encode(request, version), buffers)
 
 
 def configure_socket(sock: Any, detect_unacknowledged: bool = False) -> None:

@@ -50,7 +50,6 @@ from rayqueue.protocol.api import (
     Identity,
     Request,
     Response,
-    encode,
     malformed,
 )
 from rayqueue.protocol.metrics import Histogram
@@ -263,8 +262,9 @@ class Server:
         principal = self.authenticate(request.token)
         self._check_identity(request)
         connection.authenticated(principal)
-        versions = {key: (api.version, api.version) for key, (api, _) in self.handlers.items()}
-        connection.respond(correlation_id, HandshakeResponse(self.identity, versions, connection.max_in_flight))
+        versions = {key: (api.min_version, api.max_version) for key, (api, _) in self.handlers.items()}
+        response = HandshakeResponse(self.identity, versions, connection.max_in_flight)
+        connection.respond(HANDSHAKE, correlation_id, response)
 
     def authenticate(self, token: str) -> Principal:
         """Returns the principal that a token belongs to.
@@ -340,7 +340,7 @@ class Server:
         if isinstance(outcome, RayQueueError):
             connection.fail(correlation_id, outcome)
         else:
-            connection.respond(correlation_id, outcome)
+            connection.respond(api, correlation_id, outcome)
         self.request_durations[api.name].observe(time.perf_counter() - started_s)
 
     async def _handle_forwarded(self, handler: Callable[[Any], Any], request: Any, arrived_s: float) -> Any:
@@ -391,6 +391,7 @@ class ServerConnection(FramedConnection):
         self.request_bytes = 0
         self._server = server
         self._kafka_session: FrameHandler | None = None
+        self._versions: dict[int, int] = {}  # The version that the peer uses, by API key.
         self._in_flight = 0
         self.max_in_flight = server.max_in_flight
         self._unauthenticated_requests = 0
@@ -457,21 +458,35 @@ class ServerConnection(FramedConnection):
             self.charges.add_unsent(size)
             self.transport.set_write_buffer_limits(0, 0)
 
-    def respond(self, correlation_id: int, response: Any, buffers: Sequence[Buffer] = ()) -> None:
-        """Sends a response without blocking, or an error if it cannot be encoded. Does nothing after `close`."""
+    def respond(
+        self, api: Api[Any, Response], correlation_id: int, response: Response, buffers: Sequence[Buffer] = ()
+    ) -> None:
+        """Sends the result of `response_frame` without blocking. Does nothing after `close`."""
+        self.write(self.response_frame(api, correlation_id, response, buffers))
+
+    def response_frame(
+        self, api: Api[Any, Response], correlation_id: int, response: Response, buffers: Sequence[Buffer] = ()
+    ) -> list[Buffer]:
+        """Encodes a response in the version of the peer's requests. If that fails, the frame contains the error."""
         try:
-            frame = framing.build_frame(RESPONSE_HEADER.pack(correlation_id, 0), encode(response), buffers)
+            message = api.encode(response, self._versions[api.key])
+            return framing.build_frame(RESPONSE_HEADER.pack(correlation_id, 0), message, buffers)
+        except UnsupportedVersion as error:
+            return self._error_frame(correlation_id, error)
         except Exception as error:  # The request can determine the response, so this must not end the process.
             log.exception("Failed to encode a %s for %r", type(response).__name__, self)
-            self.fail(correlation_id, RayQueueError(f"The server failed to encode its response: {error}"))
-        else:
-            self.write(frame)
+            return self._error_frame(
+                correlation_id, RayQueueError(f"The server failed to encode its response: {error}")
+            )
 
     def fail(self, correlation_id: int, error: RayQueueError) -> None:
         """Sends an error response. The connection stays open."""
+        self.write(self._error_frame(correlation_id, error))
+
+    def _error_frame(self, correlation_id: int, error: RayQueueError) -> list[Buffer]:
         self.count_rejection("", error)
         header = RESPONSE_HEADER.pack(correlation_id, error.code)
-        self.write(framing.build_frame(header, str(error).encode(errors="replace")))
+        return framing.build_frame(header, str(error).encode(errors="replace"))
 
     def count_rejection(self, topic: str, error: RayQueueError) -> None:
         """Counts an error that a client receives. `topic` is "" if the error concerns no single topic."""
@@ -631,11 +646,12 @@ class ServerConnection(FramedConnection):
             if self.principal is Principal.NONE and key != HANDSHAKE.key:
                 raise AuthenticationError("The first request on a connection must be the handshake.")
             api, callback = self._server.handlers.get(key, (None, None))
-            if api is None or callback is None or version != api.version:
+            if api is None or callback is None or not api.min_version <= version <= api.max_version:
                 raise UnsupportedVersion(
                     f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
-                    "address, and install the same rayqueue version everywhere."
+                    "address, and upgrade the side that runs the older rayqueue release."
                 )
+            self._versions[key] = version
             if api.members_only and not is_member:
                 raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
             body = REQUEST_HEADER_END

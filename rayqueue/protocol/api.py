@@ -1,8 +1,8 @@
 """How an RPC is declared and encoded, and the handshake that opens every connection.
 
 An RPC is an `Api` constant next to its messages in `protocol.replica`, `protocol.controller` or `protocol.groups`.
-Messages are msgspec structs that are encoded as MessagePack arrays. A field with a default value can be appended
-without a new version. Topic ids are 16 bytes, and timestamps are milliseconds since the epoch.
+Messages are msgspec structs that are encoded as MessagePack arrays. `protocol.versions` describes how a message
+can change. Topic ids are 16 bytes, and timestamps are milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from rayqueue.errors import ProtocolError
+from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION, ApiMessage, in_version
 
 T = TypeVar("T")
 Request = TypeVar("Request")
@@ -68,7 +69,7 @@ def decode(data: bytes | memoryview, message_type: type[T]) -> T:
 def malformed(message_type: Any, error: Exception) -> ProtocolError:
     """Returns the exception for a message that failed to decode."""
     name = getattr(message_type, "__name__", "message")
-    return ProtocolError(f"Received a malformed {name} ({error}). Check that the peer runs the same rayqueue version.")
+    return ProtocolError(f"Received a malformed {name} ({error}). Check that the peer runs a rayqueue release.")
 
 
 class Api(Generic[Request, Response]):
@@ -86,7 +87,8 @@ class Api(Generic[Request, Response]):
         forwarded: Whether a member sends the request on behalf of a client. It then waits for its turn like the
             requests of clients, although it is `members_only`.
         max_bytes: The limit for the MessagePack message of a client, without the record batches.
-        version: The only version of the RPC that this release supports.
+        min_version: The oldest version of the RPC that this release supports.
+        max_version: The newest one.
     """
 
     def __init__(
@@ -99,7 +101,8 @@ class Api(Generic[Request, Response]):
         members_only: bool = False,
         forwarded: bool = False,
         max_bytes: int = MAX_MESSAGE_BYTES,
-        version: int = 0,
+        min_version: int = OLDEST_VERSION,
+        max_version: int = NEWEST_VERSION,
     ) -> None:
         self.key = key
         self.name = name
@@ -108,19 +111,28 @@ class Api(Generic[Request, Response]):
         self.members_only = members_only
         self.is_client_work = forwarded or not members_only
         self.max_bytes = max_bytes
-        self.version = version
+        self.min_version = min_version
+        self.max_version = max_version
         self.decode_request = decoder(request).decode
         self.decode_response = decoder(response).decode
 
     def __repr__(self) -> str:
         return f"Api({self.name})"
 
+    def encode(self, message: Request | Response, version: int) -> bytes:
+        """Encodes a request or a response in one of the supported versions.
 
-class Empty(msgspec.Struct, array_like=True):
+        Raises:
+            UnsupportedVersion: The message has a value that the version cannot express.
+        """
+        return encode(message if version == self.max_version else in_version(message, version))
+
+
+class Empty(ApiMessage):
     """A request or a response without fields."""
 
 
-class HandshakeRequest(msgspec.Struct, array_like=True):
+class HandshakeRequest(ApiMessage):
     """Authenticates a connection.
 
     Attributes:
@@ -136,7 +148,7 @@ class HandshakeRequest(msgspec.Struct, array_like=True):
     incarnation: str = ""
 
 
-class Identity(msgspec.Struct, array_like=True):
+class Identity(ApiMessage):
     """Identifies the process behind a listener.
 
     Attributes:
@@ -152,7 +164,7 @@ class Identity(msgspec.Struct, array_like=True):
     incarnation: str
 
 
-class HandshakeResponse(msgspec.Struct, array_like=True):
+class HandshakeResponse(ApiMessage):
     """Accepts a connection.
 
     Attributes:
@@ -166,4 +178,5 @@ class HandshakeResponse(msgspec.Struct, array_like=True):
     max_in_flight: int
 
 
-HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse)
+# The caller does not know the server's versions yet, so the handshake is the same in all releases.
+HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse, min_version=0, max_version=0)

@@ -12,6 +12,8 @@ import msgspec
 
 from rayqueue.format.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.features import THIS_RELEASE, Release
+from rayqueue.protocol.versions import ApiMessage
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -26,7 +28,7 @@ class DrainReason(enum.Enum):
     NODE_LOSS = "lost"
 
 
-class BrokerInfo(msgspec.Struct, array_like=True):
+class BrokerInfo(ApiMessage):
     """A registered broker. `alive` is false while it is fenced, and `drain` is None while it is in service."""
 
     broker_id: int
@@ -39,7 +41,7 @@ class BrokerInfo(msgspec.Struct, array_like=True):
     drain: DrainReason | None = None
 
 
-class Endpoint(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
+class Endpoint(ApiMessage, frozen=True, cache_hash=True):
     """The address of a replica actor, and the incarnation that must be listening there."""
 
     broker_id: int
@@ -48,7 +50,7 @@ class Endpoint(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
     incarnation: str
 
 
-class PartitionInfo(msgspec.Struct, array_like=True):
+class PartitionInfo(ApiMessage):
     """The metadata of a partition. All lists of integers contain broker ids.
 
     Attributes:
@@ -91,7 +93,7 @@ class PartitionInfo(msgspec.Struct, array_like=True):
         return not set(self.replicas) - set(self.adding) <= set(self.isr)
 
 
-class TopicInfo(msgspec.Struct, array_like=True):
+class TopicInfo(ApiMessage):
     """The metadata of a topic.
 
     Attributes:
@@ -118,7 +120,7 @@ class TopicInfo(msgspec.Struct, array_like=True):
         return self.schema.key_column
 
 
-class MetadataRequest(msgspec.Struct, array_like=True):
+class MetadataRequest(ApiMessage):
     """Requests the brokers and some or all topics.
 
     Attributes:
@@ -132,7 +134,7 @@ class MetadataRequest(msgspec.Struct, array_like=True):
     auto_create: bool = False
 
 
-class MetadataResponse(msgspec.Struct, array_like=True):
+class MetadataResponse(ApiMessage):
     """The metadata after `index` records. Topics that do not exist are omitted."""
 
     cluster_id: str
@@ -144,7 +146,7 @@ class MetadataResponse(msgspec.Struct, array_like=True):
     topics: list[TopicInfo]
 
 
-class ChangeResponse(msgspec.Struct, array_like=True):
+class ChangeResponse(ApiMessage):
     """The base of responses to changes. Metadata with at least this `index` includes the change."""
 
     index: int
@@ -156,14 +158,14 @@ class ChangeResponse(msgspec.Struct, array_like=True):
 MAX_SCHEMA_BYTES = 256 * 1024
 
 
-class ReplicaAssignment(msgspec.Struct, array_like=True):
+class ReplicaAssignment(ApiMessage):
     """The brokers that the caller chose for a new partition, with the preferred leader first, and its slot on them."""
 
     replicas: Annotated[list[int], _AT_MOST_100]
     slot: int = 0
 
 
-class TopicSpec(msgspec.Struct, array_like=True):
+class TopicSpec(ApiMessage):
     """A topic to create.
 
     Attributes:
@@ -184,7 +186,7 @@ class TopicSpec(msgspec.Struct, array_like=True):
     assignments: LongList[ReplicaAssignment] = []
 
 
-class CreateTopicsRequest(msgspec.Struct, array_like=True):
+class CreateTopicsRequest(ApiMessage):
     """Creates topics. Each succeeds or fails independently. With `validate_only`, nothing changes."""
 
     topics: ShortList[TopicSpec]
@@ -192,7 +194,7 @@ class CreateTopicsRequest(msgspec.Struct, array_like=True):
     validate_only: bool = False
 
 
-class NamedError(msgspec.Struct, array_like=True):
+class NamedError(ApiMessage):
     """The result for one topic or partition."""
 
     name: str
@@ -206,13 +208,13 @@ class TopicsResponse(ChangeResponse):
     results: list[NamedError]
 
 
-class CreateGroupsTopic(msgspec.Struct, array_like=True):
+class CreateGroupsTopic(ApiMessage):
     """Creates the offsets topic from the cluster's settings. It succeeds if the topic already exists."""
 
     timeout_ms: int = 30_000
 
 
-class DeleteTopicsRequest(msgspec.Struct, array_like=True):
+class DeleteTopicsRequest(ApiMessage):
     """Deletes topics. Each succeeds or fails independently.
 
     Attributes:
@@ -224,7 +226,7 @@ class DeleteTopicsRequest(msgspec.Struct, array_like=True):
     topic_ids: Annotated[dict[Name, TopicId], msgspec.Meta(max_length=MAX_SHORT_LIST)] = {}
 
 
-class CreatePartitionsRequest(msgspec.Struct, array_like=True):
+class CreatePartitionsRequest(ApiMessage):
     """Increases the total number of partitions of a topic to `partitions`.
 
     Attributes:
@@ -238,7 +240,7 @@ class CreatePartitionsRequest(msgspec.Struct, array_like=True):
     assignments: LongList[ReplicaAssignment] | None = None
 
 
-class AlterConfigRequest(msgspec.Struct, array_like=True):
+class AlterConfigRequest(ApiMessage):
     """Changes settings of a topic. A value of `None` removes the override."""
 
     name: Name
@@ -278,11 +280,11 @@ class TokenSource(enum.Enum):
     SUPPLIED = "supplied"
 
 
-class DescribeClusterConfigRequest(msgspec.Struct, array_like=True):
+class DescribeClusterConfigRequest(ApiMessage):
     """Requests the cluster's settings from the active coordinator."""
 
 
-class AlterClusterConfigRequest(msgspec.Struct, array_like=True):
+class AlterClusterConfigRequest(ApiMessage):
     """Changes broker settings and topic defaults. A value of `None` restores the built-in default."""
 
     configs: Annotated[dict[Name, Name | None], msgspec.Meta(max_length=MAX_SHORT_LIST)]
@@ -300,7 +302,7 @@ class ClusterConfigResponse(ChangeResponse):
 # --- Partitions ---
 
 
-class AlterPartition(msgspec.Struct, array_like=True):
+class AlterPartition(ApiMessage):
     """A proposed ISR, as the broker id and the incarnation of each member, including the leader."""
 
     topic_id: bytes
@@ -310,7 +312,7 @@ class AlterPartition(msgspec.Struct, array_like=True):
     isr: list[tuple[int, str]]
 
 
-class AlterPartitionsRequest(msgspec.Struct, array_like=True):
+class AlterPartitionsRequest(ApiMessage):
     """Proposes ISR changes for partitions that the sending replica actor leads."""
 
     broker_id: int
@@ -341,7 +343,7 @@ class ResignReason(enum.IntEnum):
     SUSPECT_LEADER = 3
 
 
-class Resignation(msgspec.Struct, array_like=True):
+class Resignation(ApiMessage):
     """Asks the controller to remove a replica from the ISR, and to elect another leader if necessary.
 
     Attributes:
@@ -357,7 +359,7 @@ class Resignation(msgspec.Struct, array_like=True):
     partition_epoch: int = -1
 
 
-class ResignRequest(msgspec.Struct, array_like=True):
+class ResignRequest(ApiMessage):
     """The resignations of one replica actor."""
 
     broker_id: int
@@ -366,7 +368,7 @@ class ResignRequest(msgspec.Struct, array_like=True):
     partitions: list[Resignation]
 
 
-class LogEnd(msgspec.Struct, array_like=True):
+class LogEnd(ApiMessage):
     """The end of a replica's log.
 
     Attributes:
@@ -382,7 +384,7 @@ class LogEnd(msgspec.Struct, array_like=True):
     log_end: int
 
 
-class ReportLogEnds(msgspec.Struct, array_like=True):
+class ReportLogEnds(ApiMessage):
     """Reports logs that are open and healthy.
 
     A replica sends it if the controller is comparing the logs of unclean replicas, if it is listed as offline, or if it
@@ -395,7 +397,7 @@ class ReportLogEnds(msgspec.Struct, array_like=True):
     logs: list[LogEnd]
 
 
-class ElectLeadersRequest(msgspec.Struct, array_like=True):
+class ElectLeadersRequest(ApiMessage):
     """Elects the preferred leaders.
 
     Attributes:
@@ -414,7 +416,7 @@ class ElectLeadersResponse(ChangeResponse):
     errors: list[int]
 
 
-class Reassignment(msgspec.Struct, array_like=True):
+class Reassignment(ApiMessage):
     """The target replicas of a partition with the preferred leader first, or `None` to cancel its reassignment."""
 
     topic_id: TopicId
@@ -422,7 +424,7 @@ class Reassignment(msgspec.Struct, array_like=True):
     replicas: Annotated[list[int], _AT_MOST_100] | None
 
 
-class ReassignPartitionsRequest(msgspec.Struct, array_like=True):
+class ReassignPartitionsRequest(ApiMessage):
     """Starts, replaces or cancels reassignments.
 
     Attributes:
@@ -441,9 +443,11 @@ class ReassignPartitionsResponse(ChangeResponse):
 
 
 # --- Processes ---
+#
+# Every registration names the release of the process. See `coordination.features`.
 
 
-class RegisterCoordinator(msgspec.Struct, array_like=True):
+class RegisterCoordinator(ApiMessage):
     """Registers a coordinator process. See `CoordinatorRecord`."""
 
     coordinator_id: int
@@ -452,9 +456,10 @@ class RegisterCoordinator(msgspec.Struct, array_like=True):
     host: str
     port: int
     node_id: str
+    release: Release = THIS_RELEASE
 
 
-class RegisterBroker(msgspec.Struct, array_like=True):
+class RegisterBroker(ApiMessage):
     """Registers a broker process. See `BrokerRecord`."""
 
     broker_id: int
@@ -465,9 +470,10 @@ class RegisterBroker(msgspec.Struct, array_like=True):
     node_id: str
     pool_size: int
     zone: str = ""
+    release: Release = THIS_RELEASE
 
 
-class RegisterReplicaActor(msgspec.Struct, array_like=True):
+class RegisterReplicaActor(ApiMessage):
     """Registers a replica actor process. It must not act as a leader before it has replayed its registration.
 
     Attributes:
@@ -488,31 +494,34 @@ class RegisterReplicaActor(msgspec.Struct, array_like=True):
     unclean: bool = False
     previous_incarnation: str = ""
     logs: list[tuple[bytes, int]] | None = None
+    release: Release = THIS_RELEASE
 
 
-class RegisterGroupActor(msgspec.Struct, array_like=True):
+class RegisterGroupActor(ApiMessage):
     """Registers the group coordinator process of a broker."""
 
     broker_id: int
     incarnation: str
     host: str
     port: int
+    release: Release = THIS_RELEASE
 
 
-class RegisterConsole(msgspec.Struct, array_like=True):
+class RegisterConsole(ApiMessage):
     """Registers the process of the web console, which runs on the node of a broker."""
 
     broker_id: int
     incarnation: str
     host: str
     port: int
+    release: Release = THIS_RELEASE
 
 
 class Registered(ChangeResponse):
     """The response to every registration."""
 
 
-class ControlledShutdownRequest(msgspec.Struct, array_like=True):
+class ControlledShutdownRequest(ApiMessage):
     """Moves the leaders off a broker that is about to stop. The response waits until the new leaders are serving."""
 
     broker_id: int
@@ -526,20 +535,20 @@ class ControlledShutdownResponse(ChangeResponse):
     remaining: int
 
 
-class AllocateProducerIds(msgspec.Struct, array_like=True):
+class AllocateProducerIds(ApiMessage):
     """Requests a block of producer ids for a broker."""
 
     broker_id: int
 
 
-class ProducerIdBlock(msgspec.Struct, array_like=True):
+class ProducerIdBlock(ApiMessage):
     """`count` consecutive producer ids, starting at `first`."""
 
     first: int
     count: int
 
 
-class InitProducerIdResponse(msgspec.Struct, array_like=True):
+class InitProducerIdResponse(ApiMessage):
     """The identity of a new idempotent producer."""
 
     producer_id: int
@@ -578,7 +587,7 @@ NOT_ACTIVE = -1
 NO_FETCH = -1
 
 
-class HeartbeatRequest(msgspec.Struct, array_like=True, gc=False):
+class HeartbeatRequest(ApiMessage, gc=False):
     """Shows a coordinator that a process is alive, and fetches the metadata log. See `server.coordinator_client`.
 
     Attributes:
@@ -595,7 +604,7 @@ class HeartbeatRequest(msgspec.Struct, array_like=True, gc=False):
     applied_index: int
 
 
-class HeartbeatResponse(msgspec.Struct, array_like=True):
+class HeartbeatResponse(ApiMessage):
     """The coordinator's role, and the next committed commands if there are any.
 
     Attributes:
@@ -611,7 +620,7 @@ class HeartbeatResponse(msgspec.Struct, array_like=True):
     records: list[bytes] = []
 
 
-class RaftRequest(msgspec.Struct, array_like=True, gc=False):
+class RaftRequest(ApiMessage, gc=False):
     """A one-way message between coordinators, as `raft.messages` encodes it."""
 
     message: bytes

@@ -6,10 +6,9 @@ leads the partition serves the group. An `error` field holds an error code, whic
 
 from __future__ import annotations
 
-import msgspec
-
 from rayqueue._internal.murmur2 import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.versions import ApiMessage
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -23,14 +22,14 @@ CONSUMER_GROUP = "consumer"  # KIP-848, for native consumers and Kafka clients.
 CLASSIC_GROUP = "classic"  # JoinGroup and SyncGroup, for Kafka clients.
 
 
-class GroupPartition(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
+class GroupPartition(ApiMessage, frozen=True, order=True, gc=False):
     """Identifies a partition by its topic id, so that a recreated topic is a different topic."""
 
     topic_id: TopicId
     partition: int
 
 
-class AssignedTopic(msgspec.Struct, array_like=True, frozen=True):
+class AssignedTopic(ApiMessage, frozen=True):
     """The id and the name of a topic, and some of its partitions in ascending order."""
 
     topic_id: bytes
@@ -51,7 +50,7 @@ def shard_of(group_id: str, shards: int) -> int:
     return partition_of(group_id.encode(), shards)
 
 
-class FindGroupCoordinatorRequest(msgspec.Struct, array_like=True):
+class FindGroupCoordinatorRequest(ApiMessage):
     """Looks up a group's coordinator at any broker. The first request creates the offsets topic.
 
     The error is `GroupCoordinatorNotAvailable` while the group has no coordinator.
@@ -67,7 +66,7 @@ class FindGroupCoordinatorRequest(msgspec.Struct, array_like=True):
     shard: int = -1
 
 
-class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
+class GroupCoordinatorAddress(ApiMessage):
     """The process that serves a shard. The leader epoch of the shard's partition is the coordinator epoch."""
 
     shard: int
@@ -81,7 +80,7 @@ class GroupCoordinatorAddress(msgspec.Struct, array_like=True):
 # Membership
 
 
-class InitialTopic(msgspec.Struct, array_like=True, frozen=True):
+class InitialTopic(ApiMessage, frozen=True):
     """A topic that existed when a consumer subscribed, and its number of partitions at that time."""
 
     topic_id: TopicId
@@ -89,21 +88,21 @@ class InitialTopic(msgspec.Struct, array_like=True, frozen=True):
     partitions: int
 
 
-class SubscribedExpression(msgspec.Struct, array_like=True, frozen=True):
+class SubscribedExpression(ApiMessage, frozen=True):
     """A topic name or a pattern, and the topics that matched it when the consumer subscribed."""
 
     expression: Name
     initial_topics: LongList[InitialTopic]
 
 
-class RayProcess(msgspec.Struct, array_like=True, frozen=True):
+class RayProcess(ApiMessage, frozen=True):
     """The Ray job and the Ray actor in which a member runs, for display. An id is "" if there is none."""
 
     job_id: Name = ""
     actor_id: Name = ""
 
 
-class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
+class GroupHeartbeatRequest(ApiMessage):
     """Keeps a member's session alive. A member sends it periodically, and immediately after a change.
 
     A field that is None has not changed. The member's settings are only read from a request that has `topics`.
@@ -142,7 +141,7 @@ class GroupHeartbeatRequest(msgspec.Struct, array_like=True):
     ray_process: RayProcess = RayProcess()
 
 
-class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
+class GroupHeartbeatResponse(ApiMessage):
     """Answers a heartbeat. The coordinator also sends it unsolicited when the member's assignment changes.
 
     The member reacts to an error as follows:
@@ -172,7 +171,7 @@ class GroupHeartbeatResponse(msgspec.Struct, array_like=True):
 # Offsets
 
 
-class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
+class CommittedOffset(ApiMessage, frozen=True):
     """The position of a group in a partition.
 
     Attributes:
@@ -191,7 +190,7 @@ class CommittedOffset(msgspec.Struct, array_like=True, frozen=True):
     commit_ms: int = 0
 
 
-class OffsetCommitRequest(msgspec.Struct, array_like=True):
+class OffsetCommitRequest(ApiMessage):
     """Commits offsets.
 
     Attributes:
@@ -211,14 +210,14 @@ class OffsetCommitRequest(msgspec.Struct, array_like=True):
     committer_id: Name = ""
 
 
-class OffsetCommitResponse(msgspec.Struct, array_like=True):
+class OffsetCommitResponse(ApiMessage):
     """Has an error code and a message for each offset of the request."""
 
     errors: list[int]
     messages: list[str]
 
 
-class OffsetFetchRequest(msgspec.Struct, array_like=True):
+class OffsetFetchRequest(ApiMessage):
     """Reads committed offsets.
 
     Attributes:
@@ -231,7 +230,7 @@ class OffsetFetchRequest(msgspec.Struct, array_like=True):
     member_id: Name = ""
 
 
-class OffsetFetchResponse(msgspec.Struct, array_like=True):
+class OffsetFetchResponse(ApiMessage):
     """Has one offset for each requested partition. A partition that is requested again is not repeated.
 
     Attributes:
@@ -246,13 +245,13 @@ class OffsetFetchResponse(msgspec.Struct, array_like=True):
 # Administration
 
 
-class ListGroupsRequest(msgspec.Struct, array_like=True):
+class ListGroupsRequest(ApiMessage):
     """Lists the groups of one shard."""
 
     shard: int
 
 
-class GroupListing(msgspec.Struct, array_like=True):
+class GroupListing(ApiMessage):
     """Summarizes a group. The fields are those of `DescribeGroupResponse`."""
 
     group_id: str
@@ -263,17 +262,17 @@ class GroupListing(msgspec.Struct, array_like=True):
     protocol_type: str = "consumer"
 
 
-class ListGroupsResponse(msgspec.Struct, array_like=True):
+class ListGroupsResponse(ApiMessage):
     groups: list[GroupListing]
 
 
-class DescribeGroupRequest(msgspec.Struct, array_like=True):
+class DescribeGroupRequest(ApiMessage):
     """Describes a group. The error is `GroupNotFound` if it does not exist."""
 
     group_id: Name
 
 
-class MemberDescription(msgspec.Struct, array_like=True):
+class MemberDescription(ApiMessage):
     """Describes a member.
 
     Attributes:
@@ -305,7 +304,7 @@ class MemberDescription(msgspec.Struct, array_like=True):
     ray_process: RayProcess = RayProcess()
 
 
-class DescribeGroupResponse(msgspec.Struct, array_like=True):
+class DescribeGroupResponse(ApiMessage):
     """Describes a group.
 
     Attributes:
@@ -332,7 +331,7 @@ class DescribeGroupResponse(msgspec.Struct, array_like=True):
     assignment_epoch: int = 0
 
 
-class DeleteGroupRequest(msgspec.Struct, array_like=True):
+class DeleteGroupRequest(ApiMessage):
     """Deletes an empty group, or offsets of topics that no member subscribes to. Otherwise fails with `GroupNotEmpty`.
 
     Attributes:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.features import FIRST_LEVEL, Release
+from rayqueue.protocol.versions import ApiMessage
 
 
-class Process(msgspec.Struct, array_like=True, frozen=True):
+class Process(ApiMessage, frozen=True):
     """A process that should be running according to the metadata.
 
     Attributes:
@@ -28,7 +28,7 @@ class Process(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
-class Rejection(msgspec.Struct, array_like=True, frozen=True):
+class Rejection(ApiMessage, frozen=True):
     """The requests that were rejected with one error for one topic.
 
     Attributes:
@@ -50,7 +50,7 @@ class Rejection(msgspec.Struct, array_like=True, frozen=True):
     is_missing_topic: bool = False
 
 
-class ProcessReport(msgspec.Struct):
+class ProcessReport(ApiMessage):
     """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
 
     `rayqueue status`, `rayqueue doctor` and the console all receive this struct. To show another fact about a process,
@@ -67,6 +67,7 @@ class ProcessReport(msgspec.Struct):
         rejections: The requests of clients that the process has rejected.
         pending_settings: The changed settings that wait for a restart. For a coordinator, that is a restart of the
             whole cluster.
+        release: The release that the process runs, or None if the process did not respond.
     """
 
     role: str
@@ -86,9 +87,10 @@ class ProcessReport(msgspec.Struct):
     disk_problem: str = ""
     rejections: list[Rejection] = []
     pending_settings: list[str] = []
+    release: Release | None = None
 
 
-class ControllerReport(msgspec.Struct, array_like=True):
+class ControllerReport(ApiMessage):
     """What only the active coordinator knows.
 
     Attributes:
@@ -96,6 +98,7 @@ class ControllerReport(msgspec.Struct, array_like=True):
         sessions: The incarnations that have a session.
         problems: The problems of the placement and of the quorum.
         voters: The ids of the coordinators that vote.
+        feature_level: The feature level of the cluster.
     """
 
     epoch: int
@@ -103,16 +106,17 @@ class ControllerReport(msgspec.Struct, array_like=True):
     sessions: set[str]
     problems: list[str]
     voters: list[int]
+    feature_level: int = FIRST_LEVEL
 
 
-class ProcessHealth(msgspec.Struct, array_like=True):
+class ProcessHealth(ApiMessage):
     """The response of one process. Only the active coordinator sets `controller`."""
 
     report: ProcessReport
     controller: ControllerReport | None = None
 
 
-class ClusterReport(msgspec.Struct, array_like=True):
+class ClusterReport(ApiMessage):
     """The reports of all processes at one moment.
 
     Attributes:

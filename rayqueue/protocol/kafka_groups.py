@@ -12,6 +12,7 @@ import msgspec
 
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitResponse
+from rayqueue.protocol.versions import ApiMessage
 
 NO_GENERATION = -1
 MAX_REGEX_CHARACTERS = 4_096
@@ -24,14 +25,14 @@ Regex = Annotated[str, msgspec.Meta(max_length=MAX_REGEX_CHARACTERS)]
 # Classic groups
 
 
-class GroupProtocol(msgspec.Struct, array_like=True, frozen=True):
+class GroupProtocol(ApiMessage, frozen=True):
     """A protocol that a classic member supports. For a consumer, this is an assignor and the subscription."""
 
     name: Name
     metadata: Payload
 
 
-class JoinGroupRequest(msgspec.Struct, array_like=True):
+class JoinGroupRequest(ApiMessage):
     """Joins a classic group. The response is sent when all members have joined.
 
     Attributes:
@@ -56,7 +57,7 @@ class JoinGroupRequest(msgspec.Struct, array_like=True):
     can_skip_assignment: bool = True
 
 
-class JoinedMember(msgspec.Struct, array_like=True):
+class JoinedMember(ApiMessage):
     """A member of a generation, with its metadata for the selected protocol."""
 
     member_id: str
@@ -64,7 +65,7 @@ class JoinedMember(msgspec.Struct, array_like=True):
     metadata: bytes
 
 
-class JoinGroupResponse(msgspec.Struct, array_like=True):
+class JoinGroupResponse(ApiMessage):
     """Announces a generation. With `NO_GENERATION`, the sender must join again with `member_id`.
 
     Attributes:
@@ -81,14 +82,14 @@ class JoinGroupResponse(msgspec.Struct, array_like=True):
     skip_assignment: bool = False
 
 
-class AssignedMember(msgspec.Struct, array_like=True):
+class AssignedMember(ApiMessage):
     """The assignment that the leader has computed for a member."""
 
     member_id: Name
     assignment: Payload
 
 
-class SyncGroupRequest(msgspec.Struct, array_like=True):
+class SyncGroupRequest(ApiMessage):
     """Requests a member's assignment. The response is sent when the leader's request has provided all assignments.
 
     Attributes:
@@ -105,13 +106,13 @@ class SyncGroupRequest(msgspec.Struct, array_like=True):
     protocol: Name | None = None
 
 
-class SyncGroupResponse(msgspec.Struct, array_like=True):
+class SyncGroupResponse(ApiMessage):
     protocol_type: str
     protocol: str
     assignment: bytes
 
 
-class ClassicHeartbeatRequest(msgspec.Struct, array_like=True):
+class ClassicHeartbeatRequest(ApiMessage):
     """Keeps a classic member's session alive. The error `RebalanceInProgress` makes the member join again."""
 
     group_id: Name
@@ -120,21 +121,21 @@ class ClassicHeartbeatRequest(msgspec.Struct, array_like=True):
     instance_id: Name = ""
 
 
-class MemberIdentity(msgspec.Struct, array_like=True):
+class MemberIdentity(ApiMessage):
     """Identifies a classic member by its member id, its instance id, or both."""
 
     member_id: Name
     instance_id: Name = ""
 
 
-class LeaveGroupRequest(msgspec.Struct, array_like=True):
+class LeaveGroupRequest(ApiMessage):
     """Removes members from a classic group."""
 
     group_id: Name
     members: ShortList[MemberIdentity]
 
 
-class LeaveGroupResponse(msgspec.Struct, array_like=True):
+class LeaveGroupResponse(ApiMessage):
     """Has an error code for each member of the request."""
 
     errors: list[int]
@@ -143,7 +144,7 @@ class LeaveGroupResponse(msgspec.Struct, array_like=True):
 # KIP-848
 
 
-class KafkaHeartbeatRequest(msgspec.Struct, array_like=True):
+class KafkaHeartbeatRequest(ApiMessage):
     """The heartbeat of a Kafka consumer that uses KIP-848. Each field that is None has not changed.
 
     The fields that `GroupHeartbeatRequest` also has mean the same there.
@@ -168,7 +169,7 @@ class KafkaHeartbeatRequest(msgspec.Struct, array_like=True):
     owned: LongList[GroupPartition] | None = None
 
 
-class KafkaHeartbeatResponse(msgspec.Struct, array_like=True):
+class KafkaHeartbeatResponse(ApiMessage):
     """Answers the heartbeat of a Kafka consumer.
 
     Attributes:
@@ -187,7 +188,7 @@ class KafkaHeartbeatResponse(msgspec.Struct, array_like=True):
 # Offsets
 
 
-class KafkaCommitRequest(msgspec.Struct, array_like=True):
+class KafkaCommitRequest(ApiMessage):
     """Commits offsets for a Kafka client.
 
     Attributes:

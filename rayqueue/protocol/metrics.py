@@ -13,12 +13,13 @@ from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.groups import DescribeGroupResponse
 from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
+from rayqueue.protocol.versions import ApiMessage
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
 BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
-class Histogram(msgspec.Struct, array_like=True):
+class Histogram(ApiMessage):
     """A distribution of durations.
 
     Attributes:
@@ -35,7 +36,7 @@ class Histogram(msgspec.Struct, array_like=True):
         self.sum_s += duration_s
 
 
-class Traffic(msgspec.Struct, array_like=True, gc=False):
+class Traffic(ApiMessage, gc=False):
     """The records and bytes that a replica actor has received from producers and served to consumers for one topic."""
 
     records_in: int = 0
@@ -44,7 +45,7 @@ class Traffic(msgspec.Struct, array_like=True, gc=False):
     bytes_out: int = 0
 
 
-class ReplicationCounters(msgspec.Struct, array_like=True):
+class ReplicationCounters(ApiMessage):
     """The counters of a replica actor that do not belong to a topic.
 
     Attributes:
@@ -60,7 +61,7 @@ class ReplicationCounters(msgspec.Struct, array_like=True):
     flushes: Histogram = msgspec.field(default_factory=Histogram)
 
 
-class ReplicaMetrics(msgspec.Struct, array_like=True):
+class ReplicaMetrics(ApiMessage):
     """The metrics of a replica actor.
 
     Attributes:
@@ -75,7 +76,7 @@ class ReplicaMetrics(msgspec.Struct, array_like=True):
     log_bytes: int
 
 
-class DiskMetrics(msgspec.Struct, array_like=True):
+class DiskMetrics(ApiMessage):
     """The file system of a broker's directory, and the number of quarantined logs in that directory."""
 
     total_bytes: int
@@ -83,7 +84,7 @@ class DiskMetrics(msgspec.Struct, array_like=True):
     quarantined: int
 
 
-class ProcessMetrics(msgspec.Struct, array_like=True):
+class ProcessMetrics(ApiMessage):
     """The metrics of one process.
 
     Attributes:

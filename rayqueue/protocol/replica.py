@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.protocol.api import Api, Empty, LongList, ShortList, TopicId
+from rayqueue.protocol.versions import ApiMessage
 
 # Producer ids from here on belong to group coordinators.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -38,7 +39,7 @@ UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
 
 
-class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
+class ProduceBatch(ApiMessage, gc=False):
     """Describes one record batch for one partition. The batch itself is an Arrow IPC message in the frame's buffers.
 
     Attributes:
@@ -69,7 +70,7 @@ class ProduceBatch(msgspec.Struct, array_like=True, gc=False):
     is_pipelined: bool = False
 
 
-class ProduceRequest(msgspec.Struct, array_like=True, gc=False):
+class ProduceRequest(ApiMessage, gc=False):
     """Appends batches. The responses on one connection keep the order of the requests.
 
     Attributes:
@@ -82,7 +83,7 @@ class ProduceRequest(msgspec.Struct, array_like=True, gc=False):
     batches: ShortList[ProduceBatch]
 
 
-class ProduceResult(msgspec.Struct, array_like=True, gc=False):
+class ProduceResult(ApiMessage, gc=False):
     """The outcome for one batch.
 
     Attributes:
@@ -100,13 +101,13 @@ class ProduceResult(msgspec.Struct, array_like=True, gc=False):
     schema_version: int = 0
 
 
-class ProduceResponse(msgspec.Struct, array_like=True, gc=False):
+class ProduceResponse(ApiMessage, gc=False):
     """Has one result for each batch of the request."""
 
     results: list[ProduceResult]
 
 
-class SharedMemory(msgspec.Struct, array_like=True):
+class SharedMemory(ApiMessage):
     """Memory of the server into which a producer on the same host can write batches.
 
     Attributes:
@@ -125,7 +126,7 @@ class SharedMemory(msgspec.Struct, array_like=True):
 # Fetching
 
 
-class FetchPartition(msgspec.Struct, array_like=True):
+class FetchPartition(ApiMessage):
     """Subscribes a consumer to a partition.
 
     Attributes:
@@ -146,7 +147,7 @@ class FetchPartition(msgspec.Struct, array_like=True):
     end: int = -1
 
 
-class MappedReads(msgspec.Struct, array_like=True):
+class MappedReads(ApiMessage):
     """The records and bytes that a consumer has read from the mapped segments of a topic since its last report."""
 
     topic_id: TopicId
@@ -154,7 +155,7 @@ class MappedReads(msgspec.Struct, array_like=True):
     size: UInt48 = 0
 
 
-class FetchRequest(msgspec.Struct, array_like=True):
+class FetchRequest(ApiMessage):
     """Updates the connection's fetch session. The response to an empty request is a part for the subscription `PING`.
 
     Attributes:
@@ -170,7 +171,7 @@ class FetchRequest(msgspec.Struct, array_like=True):
     mapped_reads: ShortList[MappedReads] = []
 
 
-class FetchPart(msgspec.Struct, array_like=True, gc=False):
+class FetchPart(ApiMessage, gc=False):
     """The new batches and watermarks of one subscription. An error ends the subscription.
 
     Attributes:
@@ -192,20 +193,20 @@ class FetchPart(msgspec.Struct, array_like=True, gc=False):
     cost: int = 0
 
 
-class FetchResponse(msgspec.Struct, array_like=True, gc=False):
+class FetchResponse(ApiMessage, gc=False):
     """The parts with batches come first. Buffer i of the frame holds the batches of part i."""
 
     parts: list[FetchPart]
 
 
-class DataDirectory(msgspec.Struct, array_like=True):
+class DataDirectory(ApiMessage):
     """The directory of a broker. A consumer that finds the nonce file in it can map the broker's segments."""
 
     path: str
     nonce: str
 
 
-class VerifyBatchRequest(msgspec.Struct, array_like=True):
+class VerifyBatchRequest(ApiMessage):
     """Reports that the batch at an offset arrived corrupt, so that the replica checks its copy.
 
     The response is empty if the copy is valid. Otherwise the error is `NotLeaderOrFollower` if another replica takes
@@ -220,7 +221,7 @@ class VerifyBatchRequest(msgspec.Struct, array_like=True):
 # Replication
 
 
-class FollowerIdentity(msgspec.Struct, array_like=True):
+class FollowerIdentity(ApiMessage):
     """Identifies the follower of a replication session.
 
     Attributes:
@@ -233,7 +234,7 @@ class FollowerIdentity(msgspec.Struct, array_like=True):
     session_number: int
 
 
-class ReplicatePartition(msgspec.Struct, array_like=True):
+class ReplicatePartition(ApiMessage):
     """Subscribes a follower to a partition.
 
     Attributes:
@@ -251,7 +252,7 @@ class ReplicatePartition(msgspec.Struct, array_like=True):
     last_epoch: int
 
 
-class ReplicaAck(msgspec.Struct, array_like=True, gc=False):
+class ReplicaAck(ApiMessage, gc=False):
     """Reports the progress of a follower.
 
     Attributes:
@@ -266,7 +267,7 @@ class ReplicaAck(msgspec.Struct, array_like=True, gc=False):
     has_consumers: bool
 
 
-class ReplicateRequest(msgspec.Struct, array_like=True, gc=False):
+class ReplicateRequest(ApiMessage, gc=False):
     """Updates the connection's replication session. Only the first request has a `follower`."""
 
     add: list[ReplicatePartition]
@@ -276,7 +277,7 @@ class ReplicateRequest(msgspec.Struct, array_like=True, gc=False):
     follower: FollowerIdentity | None = None
 
 
-class Divergence(msgspec.Struct, array_like=True):
+class Divergence(ApiMessage):
     """Explains why the leader's log does not continue the follower's log (KIP-279, KIP-595).
 
     Attributes:
@@ -291,7 +292,7 @@ class Divergence(msgspec.Struct, array_like=True):
     producers: bytes = b""
 
 
-class ReplicatePart(msgspec.Struct, array_like=True, gc=False):
+class ReplicatePart(ApiMessage, gc=False):
     """The new batches and offsets of one subscription. An error or a divergence ends the subscription.
 
     Attributes:
@@ -311,7 +312,7 @@ class ReplicatePart(msgspec.Struct, array_like=True, gc=False):
     message: str = ""
 
 
-class ReplicateResponse(msgspec.Struct, array_like=True, gc=False):
+class ReplicateResponse(ApiMessage, gc=False):
     """The parts with batches come first. Buffer i of the frame holds the batches of part i."""
 
     parts: list[ReplicatePart]
@@ -320,7 +321,7 @@ class ReplicateResponse(msgspec.Struct, array_like=True, gc=False):
 # Queries. Each response has one result for each query of its request.
 
 
-class OffsetQuery(msgspec.Struct, array_like=True):
+class OffsetQuery(ApiMessage):
     """Looks up the first record at or after a timestamp, or `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`.
 
     Attributes:
@@ -334,11 +335,11 @@ class OffsetQuery(msgspec.Struct, array_like=True):
     leader_epoch: int = -1
 
 
-class ListOffsetsRequest(msgspec.Struct, array_like=True):
+class ListOffsetsRequest(ApiMessage):
     queries: ShortList[OffsetQuery]
 
 
-class OffsetResult(msgspec.Struct, array_like=True):
+class OffsetResult(ApiMessage):
     """An offset and the timestamp of its record. The offset is -1 if there is no such record."""
 
     offset: int = -1
@@ -347,11 +348,11 @@ class OffsetResult(msgspec.Struct, array_like=True):
     message: str = ""
 
 
-class ListOffsetsResponse(msgspec.Struct, array_like=True):
+class ListOffsetsResponse(ApiMessage):
     results: list[OffsetResult]
 
 
-class DeleteRecordsQuery(msgspec.Struct, array_like=True):
+class DeleteRecordsQuery(ApiMessage):
     """Deletes the records below an offset (KIP-107). The result is the new log start offset."""
 
     topic_id: TopicId
@@ -359,11 +360,11 @@ class DeleteRecordsQuery(msgspec.Struct, array_like=True):
     offset: int
 
 
-class DeleteRecordsRequest(msgspec.Struct, array_like=True):
+class DeleteRecordsRequest(ApiMessage):
     queries: ShortList[DeleteRecordsQuery]
 
 
-class TimestampQuery(msgspec.Struct, array_like=True):
+class TimestampQuery(ApiMessage):
     """Looks up the first committed record at or after an offset. The result has its offset and its timestamp."""
 
     topic_id: TopicId
@@ -371,11 +372,11 @@ class TimestampQuery(msgspec.Struct, array_like=True):
     offset: int
 
 
-class FindTimestampsRequest(msgspec.Struct, array_like=True):
+class FindTimestampsRequest(ApiMessage):
     queries: ShortList[TimestampQuery]
 
 
-class MeasureQuery(msgspec.Struct, array_like=True):
+class MeasureQuery(ApiMessage):
     """Measures the committed records from `start` up to but excluding `end`."""
 
     topic_id: TopicId
@@ -384,7 +385,7 @@ class MeasureQuery(msgspec.Struct, array_like=True):
     end: int
 
 
-class MeasureRequest(msgspec.Struct, array_like=True):
+class MeasureRequest(ApiMessage):
     """Requests the number of records and bytes in ranges of offsets.
 
     Attributes:
@@ -395,7 +396,7 @@ class MeasureRequest(msgspec.Struct, array_like=True):
     splits: int
 
 
-class MeasureResult(msgspec.Struct, array_like=True):
+class MeasureResult(ApiMessage):
     """The points at which a range can be split. An empty range has one point.
 
     Attributes:
@@ -413,11 +414,11 @@ class MeasureResult(msgspec.Struct, array_like=True):
     message: str = ""
 
 
-class MeasureResponse(msgspec.Struct, array_like=True):
+class MeasureResponse(ApiMessage):
     results: list[MeasureResult]
 
 
-class ProducerQuery(msgspec.Struct, array_like=True):
+class ProducerQuery(ApiMessage):
     """Looks up the progress of one producer in one partition (compare KIP-664)."""
 
     topic_id: TopicId
@@ -425,11 +426,11 @@ class ProducerQuery(msgspec.Struct, array_like=True):
     producer_id: int
 
 
-class DescribeProducersRequest(msgspec.Struct, array_like=True):
+class DescribeProducersRequest(ApiMessage):
     queries: ShortList[ProducerQuery]
 
 
-class ProducerResult(msgspec.Struct, array_like=True):
+class ProducerResult(ApiMessage):
     """The progress of a producer. The error is `NotEnoughReplicas` while its last batch is not committed.
 
     Attributes:
@@ -445,11 +446,11 @@ class ProducerResult(msgspec.Struct, array_like=True):
     producer_epoch: int = -1
 
 
-class DescribeProducersResponse(msgspec.Struct, array_like=True):
+class DescribeProducersResponse(ApiMessage):
     results: list[ProducerResult]
 
 
-class WrittenQuery(msgspec.Struct, array_like=True):
+class WrittenQuery(ApiMessage):
     """Finds the records from `offset` on that the producers with the ids `first` to `last`, inclusive, have written."""
 
     topic_id: TopicId
@@ -459,11 +460,11 @@ class WrittenQuery(msgspec.Struct, array_like=True):
     offset: int
 
 
-class FindWrittenRequest(msgspec.Struct, array_like=True):
+class FindWrittenRequest(ApiMessage):
     queries: ShortList[WrittenQuery]
 
 
-class WrittenResult(msgspec.Struct, array_like=True):
+class WrittenResult(ApiMessage):
     """The offsets that the requested producers have written.
 
     Attributes:
@@ -477,11 +478,11 @@ class WrittenResult(msgspec.Struct, array_like=True):
     message: str = ""
 
 
-class FindWrittenResponse(msgspec.Struct, array_like=True):
+class FindWrittenResponse(ApiMessage):
     results: list[WrittenResult]
 
 
-class LogDescription(msgspec.Struct, array_like=True):
+class LogDescription(ApiMessage):
     """Describes the log of one replica. The size is in bytes."""
 
     topic_id: bytes
@@ -495,7 +496,7 @@ class LogDescription(msgspec.Struct, array_like=True):
     leader_epoch: int
 
 
-class DescribeLogsResponse(msgspec.Struct, array_like=True):
+class DescribeLogsResponse(ApiMessage):
     logs: list[LogDescription]
 
 

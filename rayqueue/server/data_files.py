@@ -7,6 +7,7 @@
       coordinator-<id>/         see `coordinator_directory`
       <broker id>/
         identity.json           the cluster and the broker that the directory belongs to
+        feature-level.json      the last known feature level of the cluster
         coordinators.json       the last known addresses of the coordinators
         lock, locks/            the locks of the broker and of its other processes
         ports/                  the port of each process
@@ -17,8 +18,10 @@ Only the process that holds the corresponding lock writes a file. Only the owner
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
 import secrets
 from pathlib import Path
 from typing import TypeVar
@@ -26,13 +29,24 @@ from typing import TypeVar
 import msgspec
 
 from rayqueue.errors import StorageError, UnsupportedVersion
+from rayqueue.protocol.features import THIS_RELEASE
 
 T = TypeVar("T")
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
+IDENTITY_FILE = "identity.json"
+FEATURE_LEVEL_FILE = "feature-level.json"
 CLIENT_TOKEN_FILE = "token"
 MEMBER_TOKEN_FILE = "member-token"
+
+_MEMBER_DIRECTORY = re.compile(r"(coordinator-)?[0-9]+")
+
+
+class StoredFeatureLevel(msgspec.Struct):
+    """The content of `feature-level.json`. It lets a process refuse to start before it has touched any file."""
+
+    level: int
 
 
 def make_private_directory(path: Path) -> None:
@@ -91,7 +105,7 @@ def read_json(path: Path, value_type: type[T]) -> T | None:
 
     Raises:
         StorageError: The file cannot be read or is corrupt.
-        UnsupportedVersion: A newer release wrote the file.
+        UnsupportedVersion: The file has another format version.
     """
     data = read_file(path)
     if data is None:
@@ -99,19 +113,58 @@ def read_json(path: Path, value_type: type[T]) -> T | None:
     try:
         fields = msgspec.json.decode(data)
         if isinstance(fields, dict) and fields.get("version", FORMAT_VERSION) != FORMAT_VERSION:
-            raise UnsupportedVersion(
-                f"{path} has format version {fields['version']}, but this release supports only version "
-                f"{FORMAT_VERSION}. Install the rayqueue release that wrote it."
-            )
+            raise _unsupported_format(path, fields["version"])
         return msgspec.json.decode(data, type=value_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StorageError(f"{path} is corrupt ({error}). Restore it from a backup.") from error
+
+
+def _unsupported_format(path: Path, version: object) -> UnsupportedVersion:
+    problem = (
+        f"{path} has format version {version}, but rayqueue {THIS_RELEASE.version} needs version {FORMAT_VERSION}."
+    )
+    if version != 1:
+        return UnsupportedVersion(f"{problem} Nothing was changed. Install the rayqueue release that wrote it.")
+    return UnsupportedVersion(
+        f"{problem} Nothing was changed. The directory is from rayqueue 0.1. To copy its topics, run it with 0.1 in a "
+        "separate environment, and start this release with another --name and --data-dir. Create each topic there, and "
+        "run: OLD_ENV/bin/rayqueue topic consume TOPIC -e --json -b OLD_ADDRESS | rayqueue topic produce TOPIC "
+        "--input-format json -b NEW_ADDRESS"
+    )
 
 
 def write_json(path: Path, value: msgspec.Struct) -> None:
     """Stores a struct and the format version, like `write_file`."""
     fields = {"version": FORMAT_VERSION, **msgspec.to_builtins(value)}
     write_file(path, json.dumps(fields, indent=2).encode() + b"\n")
+
+
+def check_member_directory(directory: Path) -> None:
+    """Checks that this release can use the directory of a broker or a coordinator. It changes nothing.
+
+    A file that is missing or unreadable passes the check. The process that owns the file repairs or reports it.
+
+    Raises:
+        UnsupportedVersion: The directory has another format version, or a feature level that is too high.
+    """
+    with contextlib.suppress(StorageError):
+        read_json(directory / IDENTITY_FILE, dict)
+    with contextlib.suppress(StorageError):
+        stored = read_json(directory / FEATURE_LEVEL_FILE, StoredFeatureLevel)
+        # A lower level proves nothing, because the cluster's level may have risen since the file was written.
+        if stored is not None and stored.level > THIS_RELEASE.max_level:
+            THIS_RELEASE.check_level(stored.level)
+
+
+def check_data_dir(path: Path) -> None:
+    """Applies `check_member_directory` to a data directory, or to the one member that a path inside it belongs to."""
+    path = path.resolve()
+    owner = next((one for one in (path, *path.parents) if os.path.exists(one / IDENTITY_FILE)), None)
+    if owner is not None and _MEMBER_DIRECTORY.fullmatch(owner.name):
+        check_member_directory(owner)
+    for identity in sorted(path.glob(f"*/{IDENTITY_FILE}")):
+        if _MEMBER_DIRECTORY.fullmatch(identity.parent.name):
+            check_member_directory(identity.parent)
 
 
 def read_port(path: Path) -> int:

@@ -18,7 +18,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import StorageError
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
-from rayqueue.protocol.controller import NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
+from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
 from rayqueue.server.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
 from rayqueue.server.coordination.node import SessionEvent
 
@@ -230,7 +230,7 @@ class MetadataPublisher:
         response = HeartbeatResponse(self._epoch)
         if self._has_records(subscriber):
             response.start_index, response.end_index, response.records = self.log.read(subscriber.request.fetch_index)
-        connection.respond(correlation_id, response)
+        connection.respond(HEARTBEAT, correlation_id, response)
 
     def _disconnect(self, connection: ServerConnection) -> None:
         self.detect_stall()

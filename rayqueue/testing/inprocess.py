@@ -31,7 +31,7 @@ from rayqueue.format.ipc import PREFIX
 from rayqueue.net.addresses import format_addresses
 from rayqueue.server.coordination.metadata import SettingsRecord
 from rayqueue.server.coordination.settings import StartSettings
-from rayqueue.server.data_files import MEMBER_TOKEN_FILE, new_token, read_json, read_token, write_json
+from rayqueue.server.data_files import MEMBER_TOKEN_FILE, check_data_dir, new_token, read_json, read_token, write_json
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url
 from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.server.storage import inspection
@@ -88,7 +88,7 @@ class InProcessCluster:
     ) -> None:
         self.data_dir = Path(data_dir)
         arguments, self._token = StartSettings.parse(config)
-        changes = {**(arguments.changes or {}), "console.enable": to_text(console)}
+        changes = {**arguments.changes, "console.enable": to_text(console)}
         self._arguments = dataclasses.replace(arguments, changes=changes)
         self._settings = SettingsRecord()
         self._broker_count = brokers
@@ -144,8 +144,10 @@ class InProcessCluster:
 
         Raises:
             ConfigError: The settings are invalid, or `rayqueue.start` would reject them for the existing cluster.
+            UnsupportedVersion: This release cannot use the data directory. Nothing was changed.
             RequestTimeout: A component did not become ready in time.
         """
+        check_data_dir(self.data_dir)
         self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
         # A later start of this object must not undo the changes that were made in the meantime.
         self._arguments = dataclasses.replace(self._arguments, changes={})

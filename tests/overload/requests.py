@@ -219,7 +219,7 @@ def native_frames(api: Api[Any, Any], target: Target) -> list[bytes]:
 
 
 def _native_frame(api: Api[Any, Any], message: bytes, buffers: Any = ()) -> bytes:
-    header = framing.REQUEST_HEADER.pack(api.key, api.version, 1, framing.NO_CLIENT_ID)
+    header = framing.REQUEST_HEADER.pack(api.key, api.max_version, 1, framing.NO_CLIENT_ID)
     return b"".join(framing.build_frame(header, message, buffers))
 
 

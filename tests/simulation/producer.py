@@ -42,7 +42,7 @@ from rayqueue.server.replication.producer_state import ProducerStateManager
 TOPIC = "t"
 BROKER = "broker"
 LEADERS = ("a", "b")
-_API_VERSIONS = {api.key: (api.version, api.version) for api in (METADATA, INIT_PRODUCER_ID, PRODUCE)}
+_API_VERSIONS = {api.key: (api.min_version, api.max_version) for api in (METADATA, INIT_PRODUCER_ID, PRODUCE)}
 
 
 class Partition:

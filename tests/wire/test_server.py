@@ -74,7 +74,7 @@ class EchoServer(Server):
         return bytes(size)
 
     def _echo_buffers(self, connection: ServerConnection, correlation_id: int, _: Empty, buffers: list[Any]) -> None:
-        connection.respond(correlation_id, Empty(), buffers)
+        connection.respond(ECHO_BUFFERS, correlation_id, Empty(), buffers)
 
 
 @asynccontextmanager
@@ -87,7 +87,9 @@ async def serving(**options: Any) -> AsyncIterator[EchoServer]:
         server.close()
 
 
-def frame(key: int, message: Any, *buffers: bytes, version: int = 0, correlation_id: int = 7) -> bytes:
+def frame(key: int, message: Any, *buffers: bytes, version: int | None = None, correlation_id: int = 7) -> bytes:
+    if version is None:
+        version = HANDSHAKE.max_version if key == HANDSHAKE.key else ECHO.max_version
     encoded = msgspec.msgpack.encode(message)
     head = struct.pack(">hhih3s", key, version, correlation_id, 3, b"raw")
     head += struct.pack(f">II{len(buffers)}I", len(encoded), len(buffers), *map(len, buffers)) + encoded
@@ -171,14 +173,16 @@ async def test_frames_arrive_intact_however_they_are_split(run, piece_size):
         (None, b"GET / HTTP/1.1\r\n\r\n", errors.ProtocolError),
         (CLIENT_TOKEN, frame(HANDSHAKE.key, [MEMBER_TOKEN]), errors.ProtocolError),
         (CLIENT_TOKEN, frame(SECRET.key, []), errors.AuthenticationError),
-        (CLIENT_TOKEN, frame(ECHO.key, b"", version=1), errors.UnsupportedVersion),
+        (CLIENT_TOKEN, frame(ECHO.key, b"", version=ECHO.min_version - 1), errors.UnsupportedVersion),
+        (CLIENT_TOKEN, frame(ECHO.key, b"", version=ECHO.max_version + 1), errors.UnsupportedVersion),
+        (CLIENT_TOKEN, frame(WAIT.key, ["an unknown field"]), errors.ProtocolError),
         (CLIENT_TOKEN, frame(19_999, b""), errors.UnsupportedVersion),
         (CLIENT_TOKEN, frame(ECHO.key, {"wrong": "type"}), errors.ProtocolError),
         (CLIENT_TOKEN, struct.pack(">i", 2 << 20), errors.ProtocolError),
         (CLIENT_TOKEN, struct.pack(">i", -1), errors.ProtocolError),
         (CLIENT_TOKEN, struct.pack(">ih", 2, 0), errors.ProtocolError),
-        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, 0, 1, -1, 99, 0), errors.ProtocolError),
-        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, 0, 1, -1, 0, 2**32 - 1), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, ECHO.max_version, 1, -1, 99, 0), errors.ProtocolError),
+        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, ECHO.max_version, 1, -1, 0, 2**32 - 1), errors.ProtocolError),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -216,7 +220,7 @@ async def test_caller_detects_an_unsupported_version_before_sending(run):
     async with serving() as server:
         connection = await Connector(MEMBER_TOKEN).connect(HOST, server.port, TIMEOUT_S)
         with pytest.raises(errors.UnsupportedVersion):
-            await connection.call(Api(ECHO.key, "Echo", bytes, bytes, version=1), b"", TIMEOUT_S)
+            await connection.call(Api(ECHO.key, "Echo", bytes, bytes, min_version=99, max_version=99), b"", TIMEOUT_S)
         assert await connection.call(ECHO, b"still open", TIMEOUT_S) == b"still open"
         connection.close()
 

@@ -49,7 +49,7 @@ from rayqueue.errors import (
 from rayqueue.format.ipc import CRC_RELEASES_GIL
 from rayqueue.format.mapped import MappedLog
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
-from rayqueue.net.framing import Buffer, check_version
+from rayqueue.net.framing import Buffer, negotiate_version
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import Endpoint, PartitionInfo
 from rayqueue.protocol.replica import (
@@ -395,7 +395,7 @@ class Fetcher:
         connection = session.connection
         try:
             directory = await connection.call(LOCATE_DATA, Empty(), self._network.request_timeout)
-            check_version(FETCH, connection.handshake)
+            negotiate_version(FETCH, connection.handshake)
         except RayQueueError as error:
             connection.close(error)
         if connection.closed:

@@ -26,6 +26,7 @@ from rayqueue.errors import (
     ProtocolError,
     RayQueueError,
     RequestTimeout,
+    UnsupportedVersion,
     from_code,
 )
 from rayqueue.net import framing
@@ -71,6 +72,15 @@ class Security(NamedTuple):
     ca_location: str | None = None
     certificate_location: str | None = None
     key_location: str | None = None
+
+
+class _QueuedRequest(NamedTuple):
+    """A request that waits for the handshake. It is encoded, because the caller may change its objects."""
+
+    api: Api[Any, Any]
+    correlation_id: int
+    message: bytes
+    buffers: list[Buffer]
 
 
 class Transport(Protocol):
@@ -129,7 +139,7 @@ class NodeConnection:
         self._network = network
         self._scheduler = network.scheduler
         self._streams: dict[int, tuple[Api[Any, Any], ResponseHandler]] = {}
-        self._queued: list[tuple[Api[Any, Any], list[Buffer]]] = []
+        self._queued: list[_QueuedRequest] = []
         self._close_callbacks: list[Callable[[], None]] = []
         self._correlation_id = 0
         self._timer: Timer | None = None
@@ -157,7 +167,10 @@ class NodeConnection:
         buffers: Sequence[Buffer] = (),
         correlation_id: int = 0,
     ) -> None:
-        """Sends a request without blocking.
+        """Sends a request without blocking, in the highest version that the server supports.
+
+        If the server's release cannot handle it, the request fails with `UnsupportedVersion`. For a request without a
+        response, that error closes the connection.
 
         Args:
             api: The RPC.
@@ -173,17 +186,25 @@ class NodeConnection:
             return
         if on_response is not None:
             correlation_id = self._correlation_id = self._correlation_id % framing.MAX_CORRELATION_ID + 1
-        header = REQUEST_HEADER.pack(api.key, api.version, correlation_id, NO_CLIENT_ID)
-        frame = framing.build_frame(header, encode(request), buffers)
+        frame = None
+        if self.ready:
+            try:
+                version = framing.negotiate_version(api, self.handshake)
+                frame = framing.request_frame(api, version, correlation_id, request, buffers)
+            except UnsupportedVersion as error:
+                self._scheduler.call_soon(
+                    partial(on_response, error, ()) if on_response else partial(self.close, error)
+                )
+                return
+        else:
+            self._queued.append(_QueuedRequest(api, correlation_id, encode(request), list(buffers)))
         if on_response is not None:
             deadline = self._scheduler.now() + timeout
             self.pending[correlation_id] = api, on_response, deadline
             if self._timer is None or deadline < self._timer.deadline:
                 self._check_deadlines_at(deadline)
-        if self.ready:
+        if frame is not None:
             self.transport.write(frame)
-        else:
-            self._queued.append((api, frame))
 
     async def call(self, api: Api[Any, T], request: Any, timeout: float) -> T:
         """Sends a request and returns its response.
@@ -193,8 +214,6 @@ class NodeConnection:
             BrokerNotAvailable: The connection closed. The request may have taken effect.
             RayQueueError: The server responded with this error.
         """
-        if self.ready:
-            framing.check_version(api, self.handshake)
         outcome: Future[Any] = Future()
         self.send(api, request, lambda response, _: outcome.set_result(response), timeout)
         response = await outcome
@@ -231,10 +250,24 @@ class NodeConnection:
         self.handshake, self.ready = response, True
         self._max_frame_bytes = framing.MAX_FRAME_BYTES
         queued, self._queued = self._queued, []
-        for api, frame in queued:
-            framing.check_version(api, response)
-            self.transport.write(frame)
+        for request in queued:
+            self._send_queued(request)
         self.opened.set_result(None)
+
+    def _send_queued(self, queued: _QueuedRequest) -> None:
+        api, correlation_id, message, buffers = queued
+        try:
+            version = framing.negotiate_version(api, self.handshake)
+            if version != api.max_version:
+                message = api.encode(api.decode_request(message), version)
+        except UnsupportedVersion as error:
+            if correlation_id not in self.pending:
+                raise
+            _, on_response, _ = self.pending.pop(correlation_id)
+            self._scheduler.call_soon(partial(on_response, error, ()))
+        else:
+            header = REQUEST_HEADER.pack(api.key, version, correlation_id, NO_CLIENT_ID)
+            self.transport.write(framing.build_frame(header, message, buffers))
 
     def _check_deadlines_at(self, deadline: float) -> None:
         """Sets the connection's only timer. It is not reset for each response, so most requests need no timer."""

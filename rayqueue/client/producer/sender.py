@@ -34,7 +34,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.batch_header import NO_PRODUCER
-from rayqueue.net.framing import Buffer, check_version
+from rayqueue.net.framing import Buffer, negotiate_version
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
@@ -335,7 +335,7 @@ class Sender:
         if not connection.ready:
             return
         try:
-            check_version(PRODUCE, connection.handshake)
+            negotiate_version(PRODUCE, connection.handshake)
         except RayQueueError as error:
             self._scheduler.call_soon(partial(connection.close, error))
             return

@@ -26,6 +26,7 @@ from rayqueue.protocol.controller import (
     RegisterGroupActor,
     RegisterReplicaActor,
 )
+from rayqueue.protocol.features import Release
 from rayqueue.server.coordination import drains, partitions
 from rayqueue.server.coordination.metadata import (
     BROKER,
@@ -214,10 +215,12 @@ def unfence(state: ClusterState, incarnation: str) -> Iterator[Record]:
 
 # --- Registration ---
 #
-# Every registration is idempotent, because a process retries it if the response is lost.
+# Every registration is idempotent, because a process retries it if the response is lost. It fails with
+# `UnsupportedVersion` if the release of the process does not support the cluster's feature level.
 
 
-def _check_not_superseded(image: MetadataImage, key: ProcessKey, incarnation: str) -> None:
+def _check_process(image: MetadataImage, key: ProcessKey, incarnation: str, release: Release) -> None:
+    release.check_level(image.state.feature_level)
     # The registration of a dead process can arrive after that of its successor. Accepting it could make a dead process
     # the leader. If the controller has never seen the old incarnation, it cannot detect this. The live process then
     # learns from the metadata log that it was replaced, and restarts.
@@ -235,9 +238,15 @@ def register_coordinator(image: MetadataImage, request: RegisterCoordinator) -> 
     Raises:
         ProcessReplaced: A newer process has registered.
     """
-    _check_not_superseded(image, (request.coordinator_id, COORDINATOR), request.incarnation)
+    _check_process(image, (request.coordinator_id, COORDINATOR), request.incarnation, request.release)
     record = CoordinatorRecord(
-        request.coordinator_id, request.directory_id, request.incarnation, request.host, request.port, request.node_id
+        request.coordinator_id,
+        request.directory_id,
+        request.incarnation,
+        request.host,
+        request.port,
+        request.node_id,
+        request.release,
     )
     return _registered([] if image.state.coordinators.get(request.coordinator_id) == record else [record])
 
@@ -266,7 +275,7 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
         ConfigError: The broker id or the pool size is out of range.
     """
     state, broker_id = image.state, request.broker_id
-    _check_not_superseded(image, (broker_id, BROKER), request.incarnation)
+    _check_process(image, (broker_id, BROKER), request.incarnation, request.release)
     if broker_id < 0 or not 1 <= request.pool_size <= ALLOWED_POOL_SIZE_MAX:
         raise ConfigError(
             f"A broker needs a non-negative id and 1 to {ALLOWED_POOL_SIZE_MAX} replica actors, not id {broker_id} and "
@@ -287,6 +296,7 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
         request.node_id,
         request.pool_size,
         request.zone,
+        request.release,
     )
     if previous == record and broker_id not in state.fenced_brokers:
         return _registered([])
@@ -326,7 +336,7 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
         ClusterMismatch: The slot does not exist.
     """
     state, key = image.state, (request.broker_id, request.slot)
-    _check_not_superseded(image, key, request.incarnation)
+    _check_process(image, key, request.incarnation, request.release)
     broker = state.brokers.get(request.broker_id)
     # The pool size determines which partitions the actor hosts, so the actor and the metadata must agree on it.
     if broker is None or request.pool_size != broker.pool_size:
@@ -338,7 +348,7 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
         return _registered([])
     is_clean = not request.unclean and previous in ("", request.previous_incarnation)
     rule = partitions.on_clean_restart if is_clean else partitions.on_unclean_restart
-    records: list[Record] = [ReplicaActorRecord(*key, request.incarnation, request.host, request.port)]
+    records: list[Record] = [ReplicaActorRecord(*key, request.incarnation, request.host, request.port, request.release)]
     logs = None if request.logs is None else set(request.logs)
     for _, partition in state.partitions_on(*key):
         # A slot that registers for the first time has no logs yet, unless a change of the pool size gave it some.
@@ -355,10 +365,10 @@ def register_group_actor(image: MetadataImage, request: RegisterGroupActor) -> C
         ProcessReplaced: A newer process has registered.
         BrokerNotAvailable: Its broker has not registered yet.
     """
-    _check_not_superseded(image, (request.broker_id, GROUPS), request.incarnation)
+    _check_process(image, (request.broker_id, GROUPS), request.incarnation, request.release)
     if request.broker_id not in image.state.brokers:
         raise BrokerNotAvailable(f"Broker {request.broker_id} has not registered yet.")
-    record = GroupActorRecord(request.broker_id, request.incarnation, request.host, request.port)
+    record = GroupActorRecord(request.broker_id, request.incarnation, request.host, request.port, request.release)
     return _registered([] if image.state.group_actors.get(request.broker_id) == record else [record])
 
 
@@ -369,10 +379,10 @@ def register_console(image: MetadataImage, request: RegisterConsole) -> Controll
         ProcessReplaced: A newer process has registered.
         BrokerNotAvailable: The console belongs on the node of another broker.
     """
-    _check_not_superseded(image, CONSOLE, request.incarnation)
+    _check_process(image, CONSOLE, request.incarnation, request.release)
     if request.broker_id != (broker_id := image.state.console_broker()):
         raise BrokerNotAvailable(f"The console belongs to broker {broker_id}, not to broker {request.broker_id}.")
-    record = ConsoleRecord(request.broker_id, request.incarnation, request.host, request.port)
+    record = ConsoleRecord(request.broker_id, request.incarnation, request.host, request.port, request.release)
     return _registered([] if image.state.console == record else [record])
 
 

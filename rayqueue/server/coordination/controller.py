@@ -36,7 +36,7 @@ from rayqueue.errors import (
 from rayqueue.protocol import controller as messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
-from rayqueue.server.coordination import brokers, drains, partitions, recovery, settings, topics
+from rayqueue.server.coordination import brokers, drains, features, partitions, recovery, settings, topics
 from rayqueue.server.coordination.metadata import (
     ActorKey,
     BrokerDrainRecord,
@@ -202,6 +202,7 @@ COMMANDS: dict[type, _Handler] = {
     messages.AllocateProducerIds: _with_state(brokers.allocate_producer_ids),
     drains.DrainBroker: _with_state(drains.drain_broker),
     drains.RemoveBroker: _with_state(drains.remove_broker),
+    features.RaiseFeatureLevel: _with_state(features.raise_feature_level),
     brokers.RetireCoordinators: _with_state(brokers.retire_coordinators),
     messages.RegisterCoordinator: _with_image(brokers.register_coordinator),
     messages.RegisterBroker: _with_image(brokers.register_broker),
@@ -325,6 +326,7 @@ class Controller:
     def _on_call(self, event: Call, now_ms: int, wall_ms: int, effects: list[Effect]) -> None:
         try:
             result = self._handle(event.request, wall_ms)
+            features.check_records(self.state, result.records)
             size = sum(len(encode_record(record)) for record in result.records)
             if size > COMMAND_BYTES_MAX:
                 raise RecordTooLarge(
@@ -365,6 +367,7 @@ class Controller:
         """Appends records atomically. Each is replayed before the next is taken, so a generator can depend on it."""
         batch = []
         for record in records:
+            assert record.required_level <= self.state.feature_level, "An older release could not read the record."
             if isinstance(record, PartitionRecord) and record.unclean_epoch == record.leader_epoch:
                 self._log_unclean_election(record, effects)
             self.image.replay(record)

@@ -4,7 +4,8 @@ Replaying a record is the only way to change the state, so equal logs give equal
 Raft log. Brokers, replica actors and group coordinators replay the records that the active coordinator sends them.
 
 A record is a MessagePack array whose first element is a tag. The tag identifies both the type and its version, and it
-is never reused. A reader that meets an unknown tag or an unknown field raises `UnsupportedVersion`.
+is never reused. A reader that meets an unknown tag or an unknown field raises `UnsupportedVersion`. A
+released record never changes. Its successor has a new tag and a `required_level`, which keeps it from older readers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -31,6 +32,7 @@ from rayqueue.protocol.controller import (
     TokenSource,
     TopicInfo,
 )
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.server.raft.messages import Voter
 
 NO_LEADER = -1
@@ -55,14 +57,20 @@ _DEFAULT_CONFIG = BrokerConfig.parse()
 
 
 class _Record(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The encoding options of all records."""
+    """The encoding options of all records, and the feature level from which the controller may write a record."""
+
+    required_level: ClassVar[int] = FIRST_LEVEL
 
 
 class ClusterRecord(_Record, frozen=True, tag=1):
-    """The first record of every log."""
+    """The first record of every log and of every snapshot. It is repeated when the feature level rises.
+
+    Its layout is the same in all releases, so a reader learns the level before it meets a record of that level.
+    """
 
     cluster_id: str
     created_ms: int
+    feature_level: int = THIS_RELEASE.max_level
 
 
 class BrokerRecord(_Record, frozen=True, tag=2):
@@ -84,6 +92,7 @@ class BrokerRecord(_Record, frozen=True, tag=2):
     node_id: str
     pool_size: int
     zone: str = ""
+    release: Release = THIS_RELEASE
 
 
 class BrokerFencingRecord(_Record, frozen=True, tag=3):
@@ -101,6 +110,7 @@ class ReplicaActorRecord(_Record, frozen=True, tag=4):
     incarnation: str
     host: str
     port: int
+    release: Release = THIS_RELEASE
 
 
 class TopicRecord(_Record, frozen=True, tag=5):
@@ -256,6 +266,7 @@ class CoordinatorRecord(_Record, frozen=True, tag=11):
     host: str
     port: int
     node_id: str
+    release: Release = THIS_RELEASE
 
     @property
     def voter(self) -> Voter:
@@ -286,6 +297,7 @@ class GroupActorRecord(_Record, frozen=True, tag=14):
     incarnation: str
     host: str
     port: int
+    release: Release = THIS_RELEASE
 
 
 class BrokerDrainRecord(_Record, frozen=True, tag=15):
@@ -336,6 +348,7 @@ class ConsoleRecord(_Record, frozen=True, tag=20):
     incarnation: str
     host: str
     port: int
+    release: Release = THIS_RELEASE
 
 
 class SettingsRecord(_Record, frozen=True, tag=21):
@@ -414,10 +427,15 @@ def decode_record(data: bytes | memoryview) -> Record:
     """Decodes a record.
 
     Raises:
-        UnsupportedVersion: The record has an unknown type or unknown fields.
+        UnsupportedVersion: The record has an unknown type or unknown fields, or it sets a feature level that is too
+            high for this release.
         CorruptRecord: The bytes are not valid MessagePack.
     """
-    return _decode(_record_decoder, data, "record")
+    record: Record = _decode(_record_decoder, data, "record")
+    # A level that is too low is no error here, because a later record of the log can raise it.
+    if isinstance(record, ClusterRecord) and record.feature_level > THIS_RELEASE.max_level:
+        THIS_RELEASE.check_level(record.feature_level)
+    return record
 
 
 def encode_batch(records: Iterable[Record]) -> bytes:
@@ -496,6 +514,7 @@ class ClusterState:
     """The result of replaying the metadata log.
 
     Attributes:
+        feature_level: The level that decides what the processes write. See `protocol.features`.
         settings: The cluster's stored settings.
         config: The parsed form of `settings`. It can include changes that wait for a restart.
         sessions: The number of open sessions of each incarnation that has any. This is the only attribute that is not
@@ -523,6 +542,7 @@ class ClusterState:
         self.sessions: Counter[str] = Counter()
         self.cluster_id = ""
         self.created_ms = 0
+        self.feature_level = FIRST_LEVEL
         self.coordinators: dict[int, CoordinatorRecord] = {}
         self.brokers: dict[int, BrokerRecord] = {}
         self.replica_actors: dict[ActorKey, ReplicaActorRecord] = {}
@@ -562,6 +582,7 @@ class ClusterState:
                         f"The metadata log has two cluster ids, {self.cluster_id} and {record.cluster_id}."
                     )
                 self.cluster_id, self.created_ms = record.cluster_id, record.created_ms
+                self.feature_level = record.feature_level
             case SettingsRecord():
                 self.settings, self.config = record, record.config()
             case CoordinatorRecord():
@@ -695,7 +716,8 @@ class ClusterState:
 
     def snapshot_records(self) -> list[Record]:
         """Returns a minimal list of records whose replay gives this state."""
-        records: list[Record] = [ClusterRecord(self.cluster_id, self.created_ms)] if self.cluster_id else []
+        records: list[Record] = []
+        records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
         records += [self.settings] if self.settings.version else []
         records += self.coordinators.values()
         records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]

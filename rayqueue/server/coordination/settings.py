@@ -23,6 +23,8 @@ from rayqueue.protocol.controller import (
     DescribeClusterConfigRequest,
     TokenSource,
 )
+from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.server.coordination.features import check_records
 from rayqueue.server.coordination.metadata import (
     MIN_INSYNC_REPLICAS,
     ClusterState,
@@ -44,14 +46,14 @@ class StartSettings:
     """The arguments of `rayqueue.start` that the cluster stores. It contains no secret.
 
     Attributes:
-        changes: The settings that the caller named, except the token, or None if the caller passed no `config`.
+        changes: The settings that the caller named, except the token.
         has_token: True if the caller passed a token, False if it asked for none, and None if it omitted the setting.
         node_selector: The labels of the nodes for brokers, or None if the caller omitted them.
         has_broker_count: Whether the caller passed the number of brokers.
         on_network: Whether the cluster listens on a network address unless `listen.host` is set.
     """
 
-    changes: dict[str, str | None] | None = field(default_factory=dict)
+    changes: dict[str, str | None] = field(default_factory=dict)
     has_token: bool | None = None
     node_selector: dict[str, str] | None = None
     has_broker_count: bool = False
@@ -69,7 +71,7 @@ class StartSettings:
         changes = BrokerConfig.parse_changes(config)
         has_token = changes[TOKEN] is not None if TOKEN in changes else None
         token = changes.pop(TOKEN, None)
-        return cls(None if config is None else changes, has_token, node_selector, has_broker_count), token
+        return cls(changes, has_token, node_selector, has_broker_count), token
 
 
 def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
@@ -78,14 +80,11 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
     Raises:
         ConfigError: The result is invalid, it would delete records or remove a protection, or the caller must pass the
             token.
+        UnsupportedVersion: This release does not support the cluster's feature level, or a setting needs a higher one.
     """
     stored = state.settings
-    if state.cluster_id and not stored.version and request.changes is None:
-        raise ConfigError(
-            "This data directory is from a release that did not store its settings, and the defaults could delete "
-            "records. Pass the settings that the cluster had, for example -c retention.ms=7d. They are stored from "
-            "then on."
-        )
+    if state.cluster_id:
+        THIS_RELEASE.check_level(state.feature_level)
     if stored.token is TokenSource.SUPPLIED and request.has_token is None:
         raise ConfigError(
             "The cluster requires a token that you supplied, and such a token is not stored. Pass it with "
@@ -100,6 +99,7 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
         node_selector=stored.node_selector if request.node_selector is None else request.node_selector,
         has_broker_count=stored.has_broker_count or request.has_broker_count,
     )
+    check_records(state, [planned])
     return _next_version(stored, planned)
 
 
@@ -177,7 +177,7 @@ def _next_version(stored: SettingsRecord, changed: SettingsRecord) -> SettingsRe
 
 
 def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
-    stored, changed = state.settings, _change(state, request.changes or {})
+    stored, changed = state.settings, _change(state, request.changes)
     factors = {topic.smallest_factor for topic in state.topics.values() if MIN_INSYNC_REPLICAS not in topic.overrides}
     names = weakening_changes(state.config, changed.config(), factors) if stored.version else []
     if request.has_token is False and stored.token is not TokenSource.NONE:

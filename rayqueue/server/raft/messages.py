@@ -30,7 +30,7 @@ class Voter(NamedTuple):
         return f"{self.coordinator_id}/{self.directory_id}"
 
 
-class Membership(msgspec.Struct, array_like=True, frozen=True):
+class Membership(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The voters and the learners of the quorum.
 
     A membership takes effect when it is appended to a log, before it is committed (Raft thesis, section 4.1). No
@@ -52,7 +52,7 @@ LEADER_CHANGE = 1  # The first entry of an epoch. Committing it commits all earl
 MEMBERSHIP = 2  # An encoded `Membership`.
 
 
-class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A log entry. Indexes start at 1, and `(index, epoch)` identifies the same entry on every node."""
 
     index: int
@@ -61,7 +61,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload: bytes = b""
 
 
-class Snapshot(msgspec.Struct, array_like=True, frozen=True):
+class Snapshot(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The application's state after the entry `(index, epoch)`. Raft does not interpret `data`."""
 
     index: int = 0
@@ -93,7 +93,7 @@ class PersistentState(msgspec.Struct):
 # --- Messages between nodes ---
 
 
-class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """The header of every message. `epoch` is the sender's, except that a pre-vote carries the proposed epoch."""
 
     sender: Voter

@@ -74,20 +74,20 @@ _FRAME_HEADER_BYTES = 8
 _MARKER_BYTES = 16
 
 
-class _BaseOp(msgspec.Struct, array_like=True, tag=0):
+class _BaseOp(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=0):
     index: int
     epoch: int
 
 
-class _AppendOp(msgspec.Struct, array_like=True, tag=1):
+class _AppendOp(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     entries: tuple[Entry, ...]
 
 
-class _TruncateOp(msgspec.Struct, array_like=True, tag=2):
+class _TruncateOp(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2):
     end: int
 
 
-class _VoteOp(msgspec.Struct, array_like=True, tag=3):
+class _VoteOp(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=3):
     epoch: int
     vote: Voter | None
 

@@ -26,13 +26,12 @@ from rayqueue.errors import (
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.batches import Entries, decode, first_layout, unpack_entries
 from rayqueue.format.projection import projection
-from rayqueue.net import framing
 from rayqueue.net.framing import Buffer
 from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
-from rayqueue.protocol.api import Empty, encode
+from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.partition import DelayedProduce
@@ -119,8 +118,8 @@ class ProduceSession:
             if delayed.has_errors:
                 self._count_rejections(request, delayed.results)
             if delayed.acks != 0:
-                header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
-                frames += framing.build_frame(header, encode(rpc.ProduceResponse(delayed.results)))
+                response = rpc.ProduceResponse(delayed.results)
+                frames += self._connection.response_frame(rpc.PRODUCE, correlation_id, response)
         if frames:
             self._connection.write([b"".join(frames)])
 
@@ -179,7 +178,7 @@ class ReplicaApis:
             return
         connection.on_close(memory.close)
         connection.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection, memory).handle
-        connection.respond(correlation_id, memory.offer)
+        connection.respond(rpc.SHARE_MEMORY, correlation_id, memory.offer)
 
     def _start_fetching(
         self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]

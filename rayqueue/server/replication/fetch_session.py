@@ -22,18 +22,19 @@ from rayqueue.format.segment import LogSlice
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, Principal, in_steps
 from rayqueue.net.server import ServerConnection
+from rayqueue.protocol.api import Api
 from rayqueue.protocol.replica import (
+    FETCH,
     PING,
+    REPLICATE,
     Divergence,
     FetchPart,
     FetchPartition,
     FetchRequest,
-    FetchResponse,
     FollowerIdentity,
     ReplicatePart,
     ReplicatePartition,
     ReplicateRequest,
-    ReplicateResponse,
 )
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
@@ -121,7 +122,7 @@ class FetchSession(Generic[S]):
     """
 
     def __init__(
-        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, response_type: type[Any]
+        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, api: Api[Any, Any]
     ) -> None:
         self.manager = manager
         self.context = manager.context
@@ -130,7 +131,7 @@ class FetchSession(Generic[S]):
         self.last_request_s = self.context.loop.time()
         self._connection = connection
         self._correlation_id = correlation_id
-        self._response_type = response_type
+        self._api = api
         self.credit = 0
         self._final_parts: list[Any] = []
         # These subscriptions wait for credit or for their turn to read from disk.
@@ -214,7 +215,7 @@ class FetchSession(Generic[S]):
             other_parts += self._final_parts
             self._final_parts = []
         if data_parts or other_parts:
-            connection.respond(self._correlation_id, self._response_type(data_parts + other_parts), buffers)
+            connection.respond(self._api, self._correlation_id, self._api.response(data_parts + other_parts), buffers)
         if self._is_client:
             scheduler.remaining_s -= scheduler.clock() - started_s
         if self._charged_bytes and self._reading is None:
@@ -386,7 +387,7 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
     """
 
     def __init__(self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int) -> None:
-        super().__init__(manager, connection, correlation_id, FetchResponse)
+        super().__init__(manager, connection, correlation_id, FETCH)
         self.subscription_counts: Counter[Partition] = Counter()
 
     def handle(
@@ -486,7 +487,7 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
     def __init__(
         self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, identity: FollowerIdentity
     ) -> None:
-        super().__init__(manager, connection, correlation_id, ReplicateResponse)
+        super().__init__(manager, connection, correlation_id, REPLICATE)
         self._identity = identity
 
     def handle(

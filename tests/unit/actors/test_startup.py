@@ -188,7 +188,7 @@ def test_broker_rejects_a_foreign_directory_or_an_empty_one_on_another_node(serv
 
 @pytest.mark.parametrize(
     ("content", "error"),
-    [(b"{", errors.StorageError), (json.dumps({"version": 2}).encode(), errors.UnsupportedVersion)],
+    [(b"{", errors.StorageError), (json.dumps({"version": 3}).encode(), errors.UnsupportedVersion)],
 )
 def test_unreadable_identity_stops_the_start_and_is_not_changed(servers: Servers, content, error):
     coordinator = servers.active_coordinator()

@@ -16,6 +16,7 @@ from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.net import framing
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeResponse, Identity, encode
+from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION
 
 APIS = {api.key: api for module in (controller, replica) for api in vars(module).values() if isinstance(api, Api)}
 APIS[HANDSHAKE.key] = HANDSHAKE
@@ -48,7 +49,7 @@ class FakeTransport:
         key, _, correlation_id, name_length = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
         message, _ = framing.split_body(frame, framing.REQUEST_HEADER_END + max(0, name_length), True)
         if key == HANDSHAKE.key:
-            versions = dict.fromkeys(APIS, (0, 0))
+            versions = dict.fromkeys(APIS, (OLDEST_VERSION, NEWEST_VERSION))
             self.respond(correlation_id, HandshakeResponse(Identity("broker", "cluster", 0, ""), versions, 5))
         else:
             self._network.servers[self.port](self, correlation_id, APIS[key].decode_request(message))

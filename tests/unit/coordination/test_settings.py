@@ -16,7 +16,7 @@ from rayqueue.server.coordination.metadata import (
 )
 from rayqueue.server.coordination.settings import StartSettings, plan_start, settings_records
 
-BARE = StartSettings(changes=None)
+BARE = StartSettings()
 TLS = {"security.protocol": "SSL", "ssl.certificate.location": "node.pem"}
 
 
@@ -45,12 +45,6 @@ def test_start_cannot_turn_tls_off():
     with pytest.raises(ConfigError):
         plan_start(state, StartSettings(dict.fromkeys(TLS)))
     assert plan_start(state, StartSettings({"ssl.certificate.location": "new.pem"})).version == 2
-
-
-def test_cluster_without_stored_settings_needs_them_once():
-    with pytest.raises(ConfigError):
-        plan_start(existing(), BARE)
-    assert plan_start(existing(), StartSettings({"retention.ms": "5"})) == SettingsRecord(1, {"retention.ms": "5"})
 
 
 def test_settings_of_an_earlier_start_are_not_stored_again():
