@@ -1,4 +1,4 @@
-"""Starts, inspects, resizes and stops a cluster on Ray.
+"""Starts, inspects, resizes, upgrades and stops a cluster on Ray.
 
 Importing this module imports Ray, which takes about a second.
 """
@@ -14,7 +14,8 @@ from types import TracebackType
 from typing import Any
 
 from rayqueue._internal.progress import progress_bar
-from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
+from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session, rolling
+from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.admin import AdminClient, with_groups
 from rayqueue.client.network import discovery
@@ -39,11 +40,13 @@ __all__ = [
     "QuorumRecovery",
     "TopicStatus",
     "connect",
+    "finalize_upgrade",
     "recover_quorum",
     "restart",
     "shutdown",
     "start",
     "status",
+    "upgrade",
 ]
 
 log = logging.getLogger(__name__)
@@ -401,9 +404,9 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
 def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: float = 600.0) -> list[int]:
     """Restarts the brokers one at a time, while producers and consumers continue.
 
-    Each broker hands its partitions to other replicas, restarts with the code that is installed on its node, and
-    catches up before the next one stops. If all brokers are restarted, the coordinators follow. Finally, leadership
-    returns to the preferred replicas. A partition with one replica is unavailable while its broker restarts.
+    Each broker hands its partitions to other replicas, restarts, and catches up before the next one stops. If all
+    brokers are restarted, the coordinators follow. Finally, leadership returns to the preferred replicas. A partition
+    with one replica is unavailable while its broker restarts. To change the release, call `upgrade` instead.
 
     Args:
         name: The name of the cluster.
@@ -414,16 +417,69 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
         The ids of the brokers that were restarted.
 
     Raises:
-        ConfigError: A broker does not exist.
+        ConfigError: A broker does not exist, or another restart or upgrade is in progress.
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
         RequestTimeout: The cluster did not become healthy in time. The remaining brokers were not restarted.
     """
     ray_actors.check_cluster_name(name)
     with ray_session.attached():
-        restarted = lifecycle.rolling_restart(name, brokers, timeout_s)
+        restarted = rolling.rolling_restart(name, brokers, timeout_s)
         with AdminClient(cluster=name) as admin:
             admin.elect_leaders()
     return restarted
+
+
+def upgrade(name: str = DEFAULT_NAME, timeout_s: float = 600.0) -> list[str]:
+    """Recreates the processes one at a time with the release of this process, while producers and consumers continue.
+
+    The release must be installed on the nodes, or be in the `runtime_env` of this job. The coordinators come first.
+    Then each broker hands its partitions to other replicas, is recreated, and catches up before the next one stops.
+    Finally, leadership returns to the preferred replicas. A partition with one replica is unavailable while its broker
+    is recreated.
+
+    The function skips the brokers and coordinators that already run this release, so a second call continues an
+    interrupted upgrade. If all of them do, it recreates all of them. The feature level stays as it is, so you can go
+    back by calling this function with the previous release, until you call `finalize_upgrade` (KIP-584).
+
+    Args:
+        name: The name of the cluster.
+        timeout_s: The maximum time to wait for each recreated broker or coordinator to start, and then for the cluster
+            to be in sync, in seconds.
+
+    Returns:
+        The names of the recreated coordinators and brokers, such as `"default/broker-0"`, in order.
+
+    Raises:
+        ConfigError: A node lacks this release, or another restart or upgrade is in progress. Nothing was changed.
+        UnsupportedVersion: This release does not support the cluster's feature level. Nothing was changed.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
+        RequestTimeout: The cluster was not healthy before a step. The remaining processes keep their release.
+        RayQueueError: A process failed to start with this release. The remaining processes keep their release.
+    """
+    ray_actors.check_cluster_name(name)
+    with ray_session.attached():
+        recreated = upgrades.upgrade_cluster(name, timeout_s)
+        with AdminClient(cluster=name) as admin:
+            admin.elect_leaders()
+    return recreated
+
+
+def finalize_upgrade(name: str = DEFAULT_NAME) -> int:
+    """Raises the cluster's feature level to the highest one of this release, and returns that level (KIP-584).
+
+    The processes then write what that level adds. A release that does not support the level can no longer run the
+    cluster or open its data directory. The call has no effect if the cluster already has the level.
+
+    Raises:
+        UnsupportedVersion: A process does not support the level, or the cluster has a higher one. A broker that is
+            down counts with the release that it ran last.
+        ConfigError: A restart or an upgrade is in progress.
+        ClusterNotRunning: Ray is not running, or it has no cluster with this name.
+        BrokerNotAvailable: The cluster has no active coordinator.
+    """
+    ray_actors.check_cluster_name(name)
+    with ray_session.attached():
+        return upgrades.finalize_upgrade(name)
 
 
 def recover_quorum(

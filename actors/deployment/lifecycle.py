@@ -1,4 +1,4 @@
-"""Starts, resizes, restarts, recovers and shuts down a cluster on Ray. `rayqueue.cluster` is the public interface."""
+"""Starts, resizes, recovers and shuts down a cluster on Ray. `rayqueue.cluster` is the public interface."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
 from rayqueue.server.coordination.metadata import ClusterState, SettingsRecord
-from rayqueue.server.coordination.planner import UNRESPONSIVE_MS, coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.server.coordination.planner import coordinator_nodes, eligible_nodes, least_loaded
 from rayqueue.server.coordination.recovery import QuorumRecovery
 from rayqueue.server.coordination.settings import StartSettings, is_loopback, plan_start
 from rayqueue.server.data_files import new_token
@@ -51,7 +51,6 @@ START_TIMEOUT_S = 90.0
 OVERVIEW_ATTEMPT_S = 2.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
 MAX_WAITING_S = 15.0
-CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
 EXIT_TIMEOUT_S = 10.0
 
 
@@ -91,7 +90,7 @@ def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> Cluster
 @on_cluster
 def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
     """Probes all nodes. Returns their reports, and the ids of the nodes on which the cluster may start a broker."""
-    running = _running_options(name)
+    running = running_options(name)
     reports, _ = nodes.probe_all(running.requested_data_dir if running else default_data_dir(name, os.environ))
     eligible = eligible_nodes(reports, running.settings.node_selector if running else {})
     # A node with running actors may have rayqueue from the cluster's runtime environment, which this job lacks.
@@ -99,14 +98,14 @@ def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
     return reports, {report.node_id for report in reports if report.has_data or report in eligible} - in_use
 
 
-def _running_options(name: str) -> CoordinatorOptions | None:
+def running_options(name: str) -> CoordinatorOptions | None:
     """Returns the options of any coordinator that responds, whether or not it is active."""
     coordinators = ray_actors.find_all(name, "coordinator")
     responses = ray_actors.call_all(coordinators, "start_options", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
     return next(iter(responses.values()), None)
 
 
-def _call_active(
+def call_active(
     name: str,
     method: str,
     *args: Any,
@@ -199,7 +198,7 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
             _apply_to_running_cluster(name, request.settings)
         has_controller = True
         log.info("Waiting for the brokers...")
-        _call_active(name, "ensure_brokers", request.brokers)
+        call_active(name, "ensure_brokers", request.brokers)
         return _wait_until_ready(name)
     except BaseException as error:
         # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.
@@ -236,7 +235,7 @@ def _check_same_deployment(running: CoordinatorOptions, request: StartRequest) -
 def _apply_to_running_cluster(name: str, settings: StartSettings) -> None:
     if not settings.changes and settings.has_token is not False:
         return
-    _call_active(name, "apply_settings", settings)
+    call_active(name, "apply_settings", settings)
     reports = ray_actors.reports(ray_actors.find_all(name, "coordinator") | ray_actors.find_all(name, "broker"))
     pending = {setting for report in reports.values() for setting in report.pending_settings}
     if waiting := sorted(pending.intersection(settings.changes)):
@@ -251,7 +250,7 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
     reports, python_path = nodes.probe_all(data_dir)
     cluster_id = nodes.find_cluster_id(reports)
     # A node that gets no process does not need rayqueue or the data directory.
-    _check_usable(report for report in reports if report.has_data)
+    check_usable(report for report in reports if report.has_data)
     placement = {one.voter.coordinator_id: node for one, node in nodes.find_metadata(reports, python_path)}
     on_network = not ray_session.is_private()
     settings = _plan_settings(replace(request.settings, on_network=on_network), placement, python_path)
@@ -311,11 +310,12 @@ def _first_node(reports: list[NodeReport], selector: dict[str, str]) -> NodeRepo
             f"they have joined. Of those labels, node {found}."
         )
     first = least_loaded(coordinator_nodes(eligible, reports))
-    _check_usable([*eligible, first])
+    check_usable([*eligible, first])
     return first
 
 
-def _check_usable(reports: Iterable[NodeReport]) -> None:
+def check_usable(reports: Iterable[NodeReport]) -> None:
+    """Raises the error of the first node that has one."""
     for report in reports:
         if report.error is not None:
             raise report.error
@@ -425,7 +425,7 @@ def wait_for_console(name: str, timeout_s: float = START_TIMEOUT_S) -> str | Non
 @on_cluster
 def add_broker(name: str, node: str | None) -> tuple[int, ClusterOverview]:
     """Starts another broker and waits until it is ready. Returns its id and the new overview."""
-    broker_id = _call_active(name, "add_broker", node, retry_on=NotController)
+    broker_id = call_active(name, "add_broker", node, retry_on=NotController)
     log.info("Waiting for broker %d...", broker_id)
     try:
         return broker_id, _wait_until_ready(name, broker_id)
@@ -437,7 +437,7 @@ def add_broker(name: str, node: str | None) -> tuple[int, ClusterOverview]:
 @on_cluster
 def request_removal(name: str, request: RemoveBroker, timeout_s: float = START_TIMEOUT_S) -> None:
     """Starts or cancels the removal of a broker, without waiting for its replicas to move."""
-    _call_active(name, "remove_broker", request, timeout_s=timeout_s)
+    call_active(name, "remove_broker", request, timeout_s=timeout_s)
 
 
 # Shutting down
@@ -475,107 +475,6 @@ def shut_down_cluster(name: str) -> bool:
     return True
 
 
-# Rolling restart
-
-
-@on_cluster
-def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: float) -> list[int]:
-    """Restarts brokers one at a time. If `broker_ids` is None, it restarts all brokers and then the coordinators.
-
-    Args:
-        name: The name of the cluster.
-        broker_ids: The brokers to restart.
-        timeout_s: The maximum time for the cluster to become healthy, before each step and at the end.
-
-    Returns:
-        The ids of the restarted brokers.
-
-    Raises:
-        ConfigError: A broker does not exist.
-        RequestTimeout: The cluster did not become healthy. The remaining actors were not restarted.
-    """
-    existing = sorted(broker.broker_id for broker in _wait_until_healthy(name, timeout_s).brokers)
-    chosen = existing if broker_ids is None else list(dict.fromkeys(broker_ids))
-    if unknown := [broker_id for broker_id in chosen if broker_id not in existing]:
-        raise ConfigError(f"Broker {unknown[0]} does not exist. The brokers are {', '.join(map(str, existing))}.")
-    for broker_id in chosen:
-        incarnations = {one.broker_id: one.incarnation for one in _wait_until_healthy(name, timeout_s).brokers}
-        log.info("Restarting broker %d...", broker_id)
-        _shut_down_broker(name, broker_id)
-        _wait_until_healthy(name, timeout_s, replaced=incarnations[broker_id])
-    if broker_ids is None:
-        active = coordinator_name(name, overview(name).options.coordinator_id)
-        # The active coordinator is last, so that there is only one election.
-        for actor in sorted(ray_actors.find_all(name, "coordinator"), key=lambda actor: actor == active):
-            log.info("Restarting %s...", actor)
-            _restart_coordinator(actor, timeout_s)
-            _wait_until_healthy(name, timeout_s)
-    return chosen
-
-
-def _shut_down_broker(name: str, broker_id: int) -> None:
-    """Moves a broker's leaders away and kills its actors. The placer then starts the broker again."""
-    broker = ray_actors.find(broker_name(name, broker_id))
-    if broker is None:
-        raise BrokerNotAvailable(f"Broker {broker_id} is not running. Run 'rayqueue status' for details.")
-    timeout_s = CONTROLLED_SHUTDOWN_TIMEOUT_S
-    if remaining := ray_actors.call(broker, "controlled_shutdown", timeout_s, timeout_s=2 * timeout_s):
-        log.warning(
-            "%d partitions have no other in-sync replica and are offline until broker %d restarts", remaining, broker_id
-        )
-    ray_actors.stop_broker(name, broker_id)
-
-
-def _restart_coordinator(actor: str, timeout_s: float) -> None:
-    handles = ray_actors.find_each([actor])
-    if not handles:
-        return
-    before = ray_actors.reports(handles).get(actor)
-    try:
-        ray_actors.stop(handles)
-    finally:  # After Ctrl-C, the coordinator must not remain stopped.
-        ray_actors.kill(handles[actor], restart=True)
-    deadline = time.monotonic() + timeout_s
-    while True:
-        report = ray_actors.reports(handles).get(actor)
-        if report and report.state == "running" and (before is None or report.incarnation != before.incarnation):
-            return
-        if time.monotonic() > deadline:
-            raise RequestTimeout(f"{actor} did not restart within {timeout_s:g} s.")
-        time.sleep(POLL_INTERVAL_S)
-
-
-def _wait_until_healthy(name: str, timeout_s: float, replaced: str = "") -> ClusterOverview:
-    """Waits until all actors are ready, all replicas are in sync, and no broker has the incarnation `replaced`."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            cluster = overview(name)
-            if not (problems := _health_problems(cluster, replaced)):
-                return cluster
-        except BrokerNotAvailable as error:
-            problems = [str(error)]
-        if time.monotonic() > deadline:
-            raise RequestTimeout(f"Cluster {name!r} is not in sync after {timeout_s:g} s: {'; '.join(problems[:5])}")
-        time.sleep(2 * POLL_INTERVAL_S)
-
-
-def _health_problems(cluster: ClusterOverview, replaced: str) -> list[str]:
-    return [
-        *(f"broker {one.broker_id} has not restarted yet" for one in cluster.brokers if one.incarnation == replaced),
-        *(f"broker {one.broker_id} is down" for one in cluster.metadata.brokers if not one.alive),
-        *(f"{actor} {reason}" for actor, reason in cluster.missing.items()),
-        # While one voter is missing, stopping another one could cost the majority.
-        *cluster.quorum.unresponsive_voters(UNRESPONSIVE_MS),
-        *(
-            f"{topic.name}-{partition.partition} has {partition.isr} of {partition.replicas} in sync"
-            for topic in cluster.metadata.topics
-            for partition in topic.partitions
-            if partition.under_replicated
-        ),
-    ]
-
-
 # Recovering the quorum
 
 
@@ -595,7 +494,7 @@ def recover_quorum(
     """
     if _is_active(name):
         raise ConfigError(f"Cluster {name!r} has an active coordinator, so its quorum needs no recovery.")
-    running = _running_options(name)
+    running = running_options(name)
     data_dir = running.requested_data_dir if running else data_dir or default_data_dir(name, os.environ)
     recover = _find_survivor(data_dir)
     plan = recover(True)
@@ -620,7 +519,7 @@ def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
 
     reports, python_path = nodes.probe_all(data_dir)
     # A node that does not respond may have a newer log or more replicas.
-    _check_usable(one for one in reports if one.has_data or (one.error and one.error.retriable))
+    check_usable(one for one in reports if one.has_data or (one.error and one.error.retriable))
     if not nodes.find_cluster_id(reports):
         raise ConfigError(f"No node has a cluster in {data_dir}. Pass the cluster's data directory.")
     replicas = nodes.find_metadata(reports, python_path)

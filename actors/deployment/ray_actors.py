@@ -7,11 +7,12 @@ stale and a call can hang, so every call has a timeout, and no safety rule depen
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,10 +22,12 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
+from rayqueue.actors.deployment.portable import Portable
 from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.features import RaiseFeatureLevel
 from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.options import (
     ActorOptions,
@@ -50,6 +53,8 @@ STOP_TIMEOUT_S = 15.0
 APPLY_SETTINGS_TIMEOUT_S = 60.0
 # `report` must be answered while a slow call such as `stop` is in progress.
 MAX_CONCURRENCY = 8
+# A new actor whose process has exited this many times counts as unable to start.
+MAX_FAILED_STARTS = 3
 
 # Ray runs workers at nice 15 by default, and an unprivileged process cannot undo that. A server would wait behind every
 # task and miss its heartbeats. The variable is only set where it is needed, because it delays the start of a process.
@@ -64,12 +69,15 @@ class _RayActor:
 
     The servers cannot be Ray actors themselves, because Ray would run a class with coroutine methods on its own event
     loop. Each subclass imports its server in the constructor, so that a process loads only the server that it runs.
+
+    The caller may run a neighbouring release. The methods therefore keep their names and arguments, and they return
+    structs and dataclasses as `Portable`.
     """
 
     _server: Any
 
-    def report(self) -> ProcessReport:
-        return self._server.report()
+    def report(self) -> Portable:
+        return Portable(self._server.report())
 
     def stop(self) -> None:
         self._server.stop()
@@ -84,8 +92,8 @@ class Coordinator(_RayActor):
         set_up_process(options.log_file, options.log_level)
         self._server = coordinator.Coordinator(options, partial(RayPlacer, actors=ray_actors, nodes=nodes))
 
-    def start_options(self) -> CoordinatorOptions:
-        return dataclasses.replace(self._server.options, member_token="")
+    def start_options(self) -> Portable:
+        return Portable(dataclasses.replace(self._server.options, member_token=""))
 
     def format(self) -> None:
         self._server.format()
@@ -96,16 +104,19 @@ class Coordinator(_RayActor):
     def introduce(self, addresses: dict[int, Address]) -> None:
         self._server.introduce(addresses)
 
-    def overview(self) -> ClusterOverview | str:
+    def overview(self) -> Portable | str:
         """Returns the overview, or the reason why there is none. Ray would log an exception from every standby."""
         try:
-            return self._server.overview()
+            return Portable(self._server.overview())
         except (BrokerNotAvailable, RequestTimeout) as error:
             return str(error)
 
     def apply_settings(self, request: StartSettings) -> None:
         self._server.call_coroutine(partial(self._server.check_tls_files, request.changes))
         self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
+
+    def raise_feature_level(self, level: int) -> None:
+        self._server.call_coroutine(partial(self._server.submit, RaiseFeatureLevel(level)))
 
     def ensure_brokers(self, minimum: int | None) -> None:
         self._server.placer.ensure_brokers(minimum)
@@ -138,6 +149,9 @@ class Broker(_RayActor):
 
     def controlled_shutdown(self, timeout_s: float) -> int:
         return self._server.controlled_shutdown(timeout_s)
+
+    def start_coordinator(self, options: CoordinatorOptions) -> None:
+        start_coordinator(dataclasses.replace(options, python_path=self._server.options.python_path), [])
 
 
 class PartitionReplica(_RayActor):
@@ -227,6 +241,64 @@ def actor_pids(cluster: str) -> set[tuple[str, int]]:
         for actor in ray._private.state.actors().values()
         if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD"
     }
+
+
+def _actor_table(cluster: str) -> dict[str, dict[str, Any]]:
+    """Returns Ray's entries for the current and the former actors of a cluster, by actor id."""
+    entries = ray._private.state.actors().items()
+    prefix = cluster + "/"
+    return {key: one for key, one in entries if one["Name"].startswith(prefix) and _ACTOR_NAME.fullmatch(one["Name"])}
+
+
+def actor_ids(cluster: str) -> set[str]:
+    """Returns Ray's ids of the current and the former actors of a cluster."""
+    return set(_actor_table(cluster))
+
+
+def started_actor_names(cluster: str, earlier: Container[str]) -> list[str]:
+    """Returns the names of the actors that have a process, except those whose ids are in `earlier`."""
+    return [one["Name"] for key, one in _actor_table(cluster).items() if key not in earlier and one["State"] == "ALIVE"]
+
+
+def start_failures(cluster: str, earlier: Container[str]) -> dict[str, str]:
+    """Returns the reason for each actor that Ray cannot start, by name, except those whose ids are in `earlier`."""
+    failures = {}
+    for key, actor in _actor_table(cluster).items():
+        if key in earlier:
+            continue
+        cause = actor["DeathCause"]
+        if cause.HasField("creation_task_failure_context"):
+            traceback = cause.creation_task_failure_context.formatted_exception_string
+            failures[actor["Name"]] = traceback.strip().rpartition("\n")[2]
+        elif cause.HasField("runtime_env_failed_context"):
+            failures[actor["Name"]] = cause.runtime_env_failed_context.error_message
+        elif int(actor["NumRestarts"]) >= MAX_FAILED_STARTS:
+            failures[actor["Name"]] = "Its process keeps exiting. See its file in logs/ in the data directory."
+    return failures
+
+
+@contextlib.contextmanager
+def maintenance_lock(cluster: str) -> Iterator[None]:
+    """Keeps other callers from restarting or upgrading a cluster during a block, because each would stop a broker.
+
+    The lock is the name of an actor that belongs to the caller, so Ray releases it if the caller dies.
+
+    Raises:
+        ConfigError: Another caller holds the lock.
+    """
+
+    class MaintenanceLock:  # Ray pickles a nested class by value, so its worker does not need rayqueue.
+        pass
+
+    remote: Any = ray.remote(MaintenanceLock)
+    try:
+        lock = remote.options(num_cpus=0, name=f"{cluster}/maintenance", namespace=NAMESPACE).remote()
+    except ray.exceptions.ActorAlreadyExistsError:
+        raise ConfigError(f"A restart or an upgrade of cluster {cluster!r} is in progress. Wait for its end.") from None
+    try:
+        yield
+    finally:
+        kill(lock)
 
 
 # Finding and calling actors
@@ -347,7 +419,7 @@ def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> A
         runtime_env=runtime_env(options.python_path, NORMAL_PRIORITY if options.workers_are_niced else None),
     )
     try:
-        return configured.remote(options, *args)
+        return configured.remote(*map(Portable, (options, *args)))
     except ray.exceptions.ActorAlreadyExistsError:
         return None
 
@@ -368,6 +440,11 @@ def start_coordinator(options: CoordinatorOptions, nodes: list[NodeReport]) -> A
         except RayQueueError as error:
             log.debug("Failed to call join on %s: %s", name, error)
     return created
+
+
+def start_coordinator_through(broker: Any, options: CoordinatorOptions) -> None:
+    """Starts a coordinator in the runtime environment of a broker, unless it exists. Raises the errors of `call`."""
+    call(broker, "start_coordinator", Portable(options))
 
 
 def start_broker(options: BrokerOptions) -> None:

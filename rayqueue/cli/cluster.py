@@ -1,4 +1,4 @@
-"""The `rayqueue start`, `status`, `restart` and `shutdown` commands."""
+"""The `rayqueue start`, `status`, `restart`, `upgrade` and `shutdown` commands."""
 
 from __future__ import annotations
 
@@ -222,8 +222,8 @@ def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
 def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: bool) -> None:
     """Restart the brokers one at a time.
 
-    Each broker transfers the leadership of its partitions, restarts with the rayqueue version that is installed on its
-    node, and catches up before the next broker restarts. Replicated topics stay available.
+    Each broker transfers the leadership of its partitions, restarts, and catches up before the next broker restarts.
+    Replicated topics stay available. To change the release, use 'rayqueue upgrade' instead.
 
     Examples:
 
@@ -239,6 +239,74 @@ def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: boo
         output.write_json({"name": cluster, "restarted": restarted})
     else:
         output.write(f"Restarted {output.count_text(len(restarted), 'broker')}. All replicas are in sync.")
+
+
+@click.command()
+@name_option
+@click.option(
+    "--finalize",
+    is_flag=True,
+    help="Raise the feature level to that of this release instead of recreating processes. Afterwards, the cluster "
+    "cannot go back to a release without that level.",
+)
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=1),
+    default=600,
+    show_default=True,
+    metavar="SECONDS",
+    help="Maximum time to wait for each recreated process to start and then to be in sync, in seconds.",
+)
+@json_option
+def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None:
+    """Recreate the processes one at a time with this release.
+
+    Install the release on the nodes first, or run the command in a Ray job that has it in its runtime_env. The
+    coordinators come first. Then each broker transfers the leadership of its partitions, is recreated, and catches up
+    before the next one stops. Replicated topics stay available.
+
+    After Ctrl-C or a failure, run the command again to continue. If all processes already run this release, all are
+    recreated. Until you have run the command with --finalize, you can go back by running it with the previous release.
+
+    Examples:
+
+    \b
+        rayqueue upgrade
+        rayqueue upgrade --finalize
+    """
+    with show_progress():
+        from rayqueue import cluster as api
+        from rayqueue.actors.deployment import lifecycle, ray_session
+        from rayqueue.protocol.features import THIS_RELEASE
+
+        with ray_session.attached():
+            if finalize:
+                recreated, level = [], api.finalize_upgrade(cluster)
+            else:
+                recreated = _upgrade(cluster, timeout)
+                level = lifecycle.overview(cluster).controller.feature_level
+    if as_json:
+        release = THIS_RELEASE.version
+        output.write_json({"name": cluster, "release": release, "feature_level": level, "recreated": recreated})
+        return
+    runs = "has" if finalize else f"runs rayqueue {THIS_RELEASE.version} and has"
+    output.write(f"Cluster {cluster} {runs} feature level {level}.")
+    if level < THIS_RELEASE.max_level:
+        option = "" if cluster == "default" else f" --name {cluster}"
+        output.write(
+            f"To enable level {THIS_RELEASE.max_level}, run 'rayqueue upgrade --finalize{option}'. Until then, you can "
+            "go back to the previous release."
+        )
+
+
+def _upgrade(cluster: str, timeout_s: float) -> list[str]:
+    from rayqueue import cluster as api
+
+    try:
+        return api.upgrade(cluster, timeout_s)
+    except KeyboardInterrupt:
+        output.info("The upgrade was interrupted. The cluster keeps running. Run the command again to continue.")
+        raise
 
 
 @click.command()

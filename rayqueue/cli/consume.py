@@ -12,9 +12,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
-from rayqueue.cli.interrupts import deferred_interrupts
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition

@@ -222,6 +222,7 @@ def _check_health(status: ClusterStatus) -> Iterator[Check]:
         yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)
         if not findings:
             yield Check(subject, OK, passed[subject])
+    yield Check("release", WARN if status.upgrade_advice else OK, status.release_summary, status.upgrade_advice)
     yield from (Check("rejected requests", WARN, one.summary, one.message) for one in status.rejections)
     if not status.rejections:
         yield Check("rejected requests", OK, "none recently")

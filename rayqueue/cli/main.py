@@ -16,7 +16,7 @@ import click
 import rayqueue
 from rayqueue.cli import output
 from rayqueue.cli.broker import broker_commands, quorum_commands
-from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status
+from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status, upgrade
 from rayqueue.cli.config import config_commands
 from rayqueue.cli.console import console
 from rayqueue.cli.demo.command import demo
@@ -160,7 +160,7 @@ def cli() -> None:
         logging.basicConfig(stream=sys.stderr, level=level, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
 
-for _command in (demo, start, status, console, restart, shutdown, doctor, perf):
+for _command in (demo, start, status, console, restart, upgrade, shutdown, doctor, perf):
     cli.add_command(_command)
 for _command in (config_commands, broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
     cli.add_command(_command)

@@ -79,6 +79,7 @@ class HealthModel:
             rejections=self._recent_rejections(report, now_ms),
             voters=controller.voters if controller else [],
             pending_settings=_pending_settings(report),
+            feature_level=controller.feature_level if controller else 0,
         )
         serving = {process.incarnation for process, one in processes.items() if one.state == "running"}
         if self._topics is None or self._topics[0] != serving:
@@ -130,6 +131,8 @@ class HealthModel:
             drain=self._drains.get(process.member_id, "") if process.role == "broker" else "",
             kafka_node_id=apis.node_id(process.member_id, process.slot) if is_replica else apis.NO_NODE,
             disk_problem=report.disk_problem,
+            release=report.release.version if report.release else "",
+            max_feature_level=report.release.max_level if report.release else 0,
         )
 
 

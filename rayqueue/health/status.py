@@ -54,6 +54,8 @@ class ProcessStatus:
         drain: For a broker that is out of service, `"removing"`, `"draining"` or `"lost"`. Otherwise `""`.
         kafka_node_id: For a replica actor, the id by which Kafka clients know it. Otherwise -1.
         disk_problem: The reason why the process cannot write to its directory, or `""`.
+        release: The version of rayqueue that the process runs, or `""` if it did not respond.
+        max_feature_level: The highest feature level that this release supports, or 0 if it is unknown.
     """
 
     role: str
@@ -72,6 +74,8 @@ class ProcessStatus:
     drain: str = ""
     kafka_node_id: int = -1
     disk_problem: str = ""
+    release: str = ""
+    max_feature_level: int = 0
 
     @property
     def name(self) -> str:
@@ -242,6 +246,7 @@ class ClusterStatus:
             the cluster was queried by address. The console is among the `processes`, but never among the `problems`.
         pending_settings: The changed settings that are not in effect yet, by name. The value is `"restart"` if a
             rolling restart applies the setting, and `"node"` if the cluster must be shut down and started.
+        feature_level: The level that decides what the processes write, or 0 if no coordinator is active.
     """
 
     name: str
@@ -261,6 +266,7 @@ class ClusterStatus:
     groups_error: str = ""
     console_url: str | None = None
     pending_settings: dict[str, str] = field(default_factory=dict)
+    feature_level: int = 0
 
     @property
     def problems(self) -> list[str]:
@@ -277,6 +283,27 @@ class ClusterStatus:
         """One sentence that states whether the cluster is healthy."""
         title = f"{self.name} ({self.cluster_id})" if self.name and self.cluster_id else self.name or self.cluster_id
         return f"Cluster {title} is {'healthy' if self.healthy else 'NOT healthy'}."
+
+    @property
+    def releases(self) -> list[str]:
+        """The versions of rayqueue that the processes run. There are several during an upgrade."""
+        return sorted({process.release for process in self.processes if process.release})
+
+    @property
+    def release_summary(self) -> str:
+        """The releases and the feature level in one line."""
+        level = f"feature level {self.feature_level}" if self.feature_level else ""
+        return ", ".join(filter(None, [" and ".join(self.releases), level]))
+
+    @property
+    def upgrade_advice(self) -> str:
+        """The next step of an incomplete upgrade, or `""`. An incomplete upgrade does not affect `healthy`."""
+        if len(self.releases) > 1:
+            return "The processes run different releases. Run 'rayqueue upgrade' with the release that you want."
+        supported = min((process.max_feature_level for process in self.processes if process.release), default=0)
+        if 0 < self.feature_level < supported:
+            return f"The release supports feature level {supported}. Run 'rayqueue upgrade --finalize' to enable it."
+        return ""
 
     @property
     def brokers(self) -> list[ProcessStatus]:
@@ -341,7 +368,7 @@ class ClusterStatus:
         topics = [
             {"name": t.name, "typed": t.typed, "partitions": [p.to_dict() for p in t.partitions]} for t in self.topics
         ]
-        verdict = {"healthy": self.healthy, "problems": self.problems}
+        verdict = {"healthy": self.healthy, "problems": self.problems, "upgrade_advice": self.upgrade_advice}
         return {**dataclasses.asdict(self), "topics": topics, **verdict, **counts}
 
     def format(self, verbose: bool = False) -> str:
@@ -363,6 +390,7 @@ class ClusterStatus:
             "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
             "Data directory": self.data_dir,
+            "Release": self.release_summary,
             "Partitions": ", ".join([f"{self.partitions} total", *counts]),
         }
         if verbose:
@@ -399,6 +427,8 @@ class ClusterStatus:
         for name, scope in self.pending_settings.items():
             commands = "'rayqueue restart'" if scope == "restart" else "'rayqueue shutdown' and 'rayqueue start'"
             lines += _wrap(f"{name}: run {commands}", "  - ", "    ")
+        if self.upgrade_advice:
+            lines += ["", *_wrap(self.upgrade_advice, "", "  ")]
         if self.problems:
             lines += ["", "Problems:"]
         for problem in self.problems:
@@ -416,11 +446,11 @@ class ClusterStatus:
 
     def _process_summary(self) -> list[str]:
         rows = [_process_row(p) for p in self.processes if p.role in ("coordinator", "broker")]
-        return _table(("PROCESS", "STATE", "ENDPOINT", "NODE"), rows)
+        return _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "RELEASE"), rows)
 
     def _process_details(self) -> list[str]:
         rows = [(*_process_row(p), p.pid or "-", _utc(p.started_ms)) for p in self.processes]
-        lines = _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "PID", "STARTED"), rows)
+        lines = _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "RELEASE", "PID", "STARTED"), rows)
         for heading, values in (
             ("Kafka node ids", [(p, str(p.kafka_node_id)) for p in self.processes if p.kafka_node_id >= 0]),
             ("Directories", [(p, p.data_dir) for p in self.processes if p.data_dir]),
@@ -467,9 +497,9 @@ def abbreviate(partition_lines: list[str]) -> list[str]:
     return partition_lines[:MAX_LISTED] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
 
 
-def _process_row(process: ProcessStatus) -> tuple[str, str, str, str]:
+def _process_row(process: ProcessStatus) -> tuple[str, ...]:
     state = (process.quorum_role or process.drain or process.state) if process.state == "running" else process.state
-    return process.name, state, process.endpoint or "-", process.node_id[:8] or "-"
+    return process.name, state, process.endpoint or "-", process.node_id[:8] or "-", process.release or "-"
 
 
 def _utc(timestamp_ms: int) -> str:

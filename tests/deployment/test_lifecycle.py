@@ -10,7 +10,7 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.actors.deployment import lifecycle, ray_actors
+from rayqueue.actors.deployment import lifecycle, ray_actors, rolling
 from rayqueue.actors.supervisor import ProcessLock
 from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
 
@@ -38,13 +38,13 @@ def kill(monkeypatch) -> Mock:
 
 def test_interrupted_restart_kills_the_stopped_broker(kill):
     with pytest.raises(KeyboardInterrupt):
-        lifecycle._shut_down_broker("c", 1)
+        rolling.shut_down_broker("c", 1)
     assert kill.mock_calls == [call(REPLICA), call(STANDBY), call(BROKER)]
 
 
 def test_interrupted_restart_restarts_the_stopped_coordinator(kill):
     with pytest.raises(KeyboardInterrupt):
-        lifecycle._restart_coordinator("c/coordinator-0", 1.0)
+        rolling._restart_coordinator("c/coordinator-0", 1.0)
     assert kill.mock_calls == [call("c/coordinator-0", restart=True)]
 
 

@@ -182,7 +182,11 @@ async def test_frames_arrive_intact_however_they_are_split(run, piece_size):
         (CLIENT_TOKEN, struct.pack(">i", -1), errors.ProtocolError),
         (CLIENT_TOKEN, struct.pack(">ih", 2, 0), errors.ProtocolError),
         (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, ECHO.max_version, 1, -1, 99, 0), errors.ProtocolError),
-        (CLIENT_TOKEN, struct.pack(">ihhihII", 18, ECHO.key, ECHO.max_version, 1, -1, 0, 2**32 - 1), errors.ProtocolError),
+        (
+            CLIENT_TOKEN,
+            struct.pack(">ihhihII", 18, ECHO.key, ECHO.max_version, 1, -1, 0, 2**32 - 1),
+            errors.ProtocolError,
+        ),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )

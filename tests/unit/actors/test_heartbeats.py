@@ -63,7 +63,7 @@ class Peer:
             self, 1, rpc.HeartbeatRequest(self.incarnation, epoch, fetch_index, applied), []
         )
 
-    def respond(self, correlation_id: int, response: rpc.HeartbeatResponse) -> None:
+    def respond(self, api, correlation_id: int, response: rpc.HeartbeatResponse) -> None:
         self.responses.append(response)
 
     def on_close(self, callback) -> None:

@@ -1,4 +1,4 @@
-"""Defers Ctrl-C while a command writes output that must not be left incomplete."""
+"""Defers Ctrl-C during a step that must not be left incomplete."""
 
 from __future__ import annotations
 
