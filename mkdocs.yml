@@ -86,6 +86,7 @@ nav:
       - guarantees.md
       - deployment.md
       - operations.md
+      - upgrades.md
       - monitoring.md
       - troubleshooting.md
       - performance.md

@@ -179,6 +179,11 @@ def _has_position(offset: GroupOffset) -> bool:
     return offset.committed is not None and offset.start is not None and offset.committed >= offset.start
 
 
+def _release_info(metrics: ProcessMetrics) -> Rows:
+    release = metrics.health.report.release
+    return [((release.version, release.min_level, release.max_level), 1)] if release else []
+
+
 def _quarantined_replicas(sample: Sample) -> Rows:
     return (((p.member_id,), one.disk.quarantined) for p, one in sample.processes.items() if one and one.disk)
 
@@ -262,6 +267,18 @@ RAYQUEUE_FAMILIES = (
             ((process.name, process.role), metrics is not None and metrics.health.report.state == "running")
             for process, metrics in sample.processes.items()
         ),
+    ),
+    _process(
+        "rayqueue_process_info",
+        "gauge",
+        ("release", "min_feature_level", "max_feature_level"),
+        "Always 1. The labels have the release that the process runs, and the feature levels that it supports.",
+        _release_info,
+    ),
+    _cluster(
+        "rayqueue_feature_level",
+        "Feature level of the cluster, which `rayqueue upgrade --finalize` raises.",
+        lambda sample: sample.status.feature_level or None,
     ),
     _broker("rayqueue_broker_up", "1 if the broker is online, or 0 if it is fenced.", lambda b: b.description.alive),
     _broker("rayqueue_broker_leaders", "Number of partitions that the broker leads.", lambda b: b.description.leads),

@@ -117,6 +117,9 @@ async def describe_overview(request: web.Request) -> web.Response:
             "healthy": sample.status.healthy,
             "health": sample.health,
             "problems": sample.status.problems,
+            "releases": sample.status.releases,
+            "feature_level": sample.status.feature_level,
+            "upgrade_advice": sample.status.upgrade_advice,
             "rejections": sample.status.rejections,
             "rates": sample.rates and sample.rates._asdict(),
             "lag": sample.lag,
@@ -129,7 +132,7 @@ async def describe_overview(request: web.Request) -> web.Response:
                     "node_id": node_id,
                     "brokers": nodes[node_id],
                     "coordinators": [
-                        {"id": one.coordinator_id, "role": one.quorum_role, "state": one.state}
+                        {"id": one.coordinator_id, "role": one.quorum_role, "state": one.state, "release": one.release}
                         for one in coordinators
                         if one.node_id == node_id
                     ],
@@ -167,6 +170,7 @@ def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, l
     return {
         **asdict(broker.description),
         "log_bytes": broker.log_bytes,
+        "releases": sorted({process.release for process in processes if process.release}),
         "has_problem": any(process.state != "running" or process.disk_problem for process in processes),
         "topics": [
             {

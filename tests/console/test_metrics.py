@@ -18,6 +18,7 @@ import rayqueue
 from rayqueue import TopicPartition, aio
 from rayqueue.console.sample import Sample
 from rayqueue.console.sampler import SAMPLER, Sampler
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
 
@@ -279,3 +280,15 @@ def test_hanging_process_does_not_block_the_sample(own_env: Monitored) -> None:
         release.set()
     assert [scrape.value("rayqueue_process_up", process=f"broker-{b}/replica-0") for b in range(3)] == [1, 1, 0]
     assert [len(scrape.values("rayqueue_log_size_bytes", broker=b)) for b in range(3)] == [1, 1, 0]
+
+
+def test_metrics_and_overview_show_the_releases_and_the_feature_level(env: Monitored):
+    scrape, level = env.scrape(), THIS_RELEASE.max_level
+    assert scrape.value("rayqueue_feature_level") == level
+    with_release = scrape.total("rayqueue_process_info", release=rayqueue.__version__, max_feature_level=level)
+    assert with_release == len(scrape.values("rayqueue_process_up"))
+    overview = Api(env.cluster.console_url).get("/api/overview").json()
+    assert (overview["releases"], overview["feature_level"]) == ([rayqueue.__version__], level)
+    assert {release for node in overview["nodes"] for one in node["brokers"] for release in one["releases"]} == {
+        rayqueue.__version__
+    }

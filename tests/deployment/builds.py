@@ -105,7 +105,7 @@ class Build:
 
 
 def next_release(directory: Path) -> Build:
-    """Returns a build with one more feature level, and with each kind of change that the compatibility policy allows."""
+    """Returns a build with one more feature level, and with changes that the compatibility policy allows."""
     build = Build(directory, NEXT_RELEASE)
     build.replace("protocol/features.py", r"max_level=\d+", f"max_level={NEXT_LEVEL}")
     build.replace("server/coordination/metadata.py", r"\nRecord = \(\n", _NEXT_RECORD)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from rayqueue import Consumer, errors
+from rayqueue._internal.files import OsFiles
+from rayqueue.format import checkpoint
 from rayqueue.format.batch_header import COMPRESSION_CODES
 from rayqueue.format.mapped import MappedLog
 from rayqueue.net.addresses import is_local_directory
@@ -107,3 +111,16 @@ def test_consumer_does_not_map_a_directory_outside_the_brokers(cluster, wire, to
         consumer.assign([(topic.name, 0, 0)])
         assert consumer.poll(TIMEOUT_S).value == b"a"  # The consumer has closed the connection and subscribed again.
     assert redirected and mapped and redirected[0] not in mapped
+
+
+def test_consumer_streams_a_log_whose_disk_format_it_does_not_know(cluster, wire, topic, tmp_path, monkeypatch):
+    values = [bytes([number]) * 100_000 for number in range(3)]
+    produce(wire.connect(topic), batch_of(topic, values))
+    checkpoint.write_checkpoint(OsFiles(), str(tmp_path), checkpoint.Checkpoint(version=checkpoint.VERSION + 1))
+    read_checkpoint = Mock(side_effect=lambda files, _: checkpoint.read_checkpoint(files, str(tmp_path)))
+    monkeypatch.setattr("rayqueue.format.mapped.read_checkpoint", read_checkpoint)
+    monkeypatch.setattr(MappedLog, "_read", read_segment := Mock())
+    with Consumer(bootstrap_servers=cluster.bootstrap_servers) as consumer:
+        consumer.assign([(topic.name, 0, 0)])
+        assert [consumer.poll(TIMEOUT_S).value for _ in values] == values
+    assert read_checkpoint.called and not read_segment.called

@@ -19,6 +19,8 @@ from rayqueue.actors.coordinator_directory import current_replicas
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.server.data_files import FEATURE_LEVEL_FILE, StoredFeatureLevel, write_json
 from rayqueue.server.options import BrokerOptions, MetadataReplica
 from rayqueue.server.raft.messages import Membership, Voter
 from rayqueue.testing import InProcessCluster, wait_until
@@ -304,3 +306,11 @@ def test_duplicate_coordinator_directories_are_resolved_by_the_newest_membership
     assert chosen(Membership((other, old), (new,))) == old
     assert chosen(Membership((other,), (new,))) == new
     assert chosen(Membership((other,))) is None
+
+
+def test_broker_refuses_a_directory_with_a_higher_feature_level_and_changes_nothing(servers: Servers):
+    coordinator = servers.active_coordinator()
+    directory = servers.data_dir / "0"
+    write_json(directory / FEATURE_LEVEL_FILE, StoredFeatureLevel(THIS_RELEASE.max_level + 1))
+    assert wait_for_state(servers.broker(coordinator), "failed").error == errors.UnsupportedVersion.code
+    assert os.listdir(directory) == [FEATURE_LEVEL_FILE]

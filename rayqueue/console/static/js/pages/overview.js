@@ -29,7 +29,7 @@ export function overviewPage(signal) {
   return [pageHeader("Overview"), live("/api/overview", render, content, signal)];
 }
 
-const health = ({ healthy, health, problems }) =>
+const health = ({ healthy, health, problems, upgrade_advice }) =>
   h(
     `div.notice.health.${healthy ? "good" : "warning"}`,
     { role: "status" },
@@ -39,6 +39,7 @@ const health = ({ healthy, health, problems }) =>
         "ul",
         problems.map((problem) => h("li", problem)),
       ),
+    upgrade_advice && h("p", upgrade_advice),
   );
 
 const stats = (data) =>
@@ -49,11 +50,12 @@ const stats = (data) =>
     stat("Consumer lag", format.number(data.lag), data.lag > 0 && `up to ${format.duration(data.lag_s)} behind`),
     stat("Topics", link("/topics", format.number(data.topics)), format.count(data.partitions, "partition")),
     stat("Groups", link("/groups", format.number(data.groups))),
+    stat("Release", data.releases.join(", "), data.feature_level > 0 && `feature level ${data.feature_level}`),
   );
 
 function node({ node_id, brokers, coordinators }) {
-  const coordinator = ({ id, role, state }) =>
-    state === "running" ? badge(`Coordinator ${id}: ${role}`) : badge(`Coordinator ${id}: ${state}`, "bad");
+  const coordinator = ({ id, role, state, release }) =>
+    state === "running" ? badge(`Coordinator ${id}: ${role} · ${release}`) : badge(`Coordinator ${id}: ${state}`, "bad");
   return h(
     "section.node",
     h("header", h("span", { title: node_id }, `Ray node ${node_id.slice(0, 8)}`), coordinators.map(coordinator)),
@@ -78,7 +80,7 @@ function broker(data) {
     "article.broker",
     { "aria-label": `Broker ${data.broker_id}` },
     h("header", h("h3", `Broker ${data.broker_id}`), badge(isDegraded ? "degraded" : data.state, tone)),
-    h("small", `${data.host}:${data.port}`, data.zone && ` · ${data.zone}`),
+    h("small", [`${data.host}:${data.port}`, data.zone, data.releases.join(", ")].filter(Boolean).join(" · ")),
     h(
       "small",
       { title: "These counts include internal topics." },
