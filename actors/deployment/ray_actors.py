@@ -24,7 +24,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.actors.process import set_up_process
-from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout
+from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.coordination.drains import RemoveBroker
 from rayqueue.server.coordination.features import RaiseFeatureLevel
@@ -65,19 +65,18 @@ _ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica|c
 
 
 class _RayActor:
-    """Exposes a server to Ray.
+    """The methods of a server that can be called through Ray. `_ray_class` turns a subclass into an actor class.
 
     The servers cannot be Ray actors themselves, because Ray would run a class with coroutine methods on its own event
     loop. Each subclass imports its server in the constructor, so that a process loads only the server that it runs.
 
-    The caller may run a neighbouring release. The methods therefore keep their names and arguments, and they return
-    structs and dataclasses as `Portable`.
+    The caller may run a neighbouring release. An existing method therefore keeps its name and its arguments.
     """
 
     _server: Any
 
-    def report(self) -> Portable:
-        return Portable(self._server.report())
+    def report(self) -> ProcessReport:
+        return self._server.report()
 
     def stop(self) -> None:
         self._server.stop()
@@ -92,8 +91,8 @@ class Coordinator(_RayActor):
         set_up_process(options.log_file, options.log_level)
         self._server = coordinator.Coordinator(options, partial(RayPlacer, actors=ray_actors, nodes=nodes))
 
-    def start_options(self) -> Portable:
-        return Portable(dataclasses.replace(self._server.options, member_token=""))
+    def start_options(self) -> CoordinatorOptions:
+        return dataclasses.replace(self._server.options, member_token="")
 
     def format(self) -> None:
         self._server.format()
@@ -104,10 +103,10 @@ class Coordinator(_RayActor):
     def introduce(self, addresses: dict[int, Address]) -> None:
         self._server.introduce(addresses)
 
-    def overview(self) -> Portable | str:
+    def overview(self) -> ClusterOverview | str:
         """Returns the overview, or the reason why there is none. Ray would log an exception from every standby."""
         try:
-            return Portable(self._server.overview())
+            return self._server.overview()
         except (BrokerNotAvailable, RequestTimeout) as error:
             return str(error)
 
@@ -177,6 +176,26 @@ class Console(_RayActor):
 
         set_up_process(options.log_file, options.log_level)
         self._server = actor.Console(options, ray_session.dashboard_url())
+
+
+def _ray_class(methods: type[_RayActor]) -> Any:
+    """Returns a Ray actor class whose only method calls those of `methods`.
+
+    Ray loads the class of an actor in every process that looks the actor up. That fails in a release that lacks one of
+    its methods, so the class itself must be the same in all releases.
+    """
+
+    class RayActor:
+        def __init__(self, *args: Any) -> None:
+            self._methods = methods(*args)
+
+        def invoke(self, method: str, *args: Any) -> Portable:
+            if not hasattr(self._methods, method):
+                raise UnsupportedVersion(f"The cluster's release does not support {method}. Run 'rayqueue upgrade'.")
+            return Portable(getattr(self._methods, method)(*args))
+
+    RayActor.__name__ = RayActor.__qualname__ = methods.__name__
+    return ray.remote(RayActor)
 
 
 # Names
@@ -336,7 +355,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
     """
-    return result(getattr(handle, method).remote(*args), method, timeout_s)
+    return result(handle.invoke.remote(method, *args), method, timeout_s)
 
 
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
@@ -344,7 +363,7 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
 
     Failures are logged at `level`.
     """
-    references = {name: getattr(handle, method).remote(*args) for name, handle in handles.items()}
+    references = {name: handle.invoke.remote(method, *args) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s
     results = {}
     for name, reference in references.items():
@@ -380,7 +399,7 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview
     Raises:
         BrokerNotAvailable: No active coordinator responded in time.
     """
-    pending = [handle.overview.remote() for handle in coordinators]
+    pending = [handle.invoke.remote("overview") for handle in coordinators]
     deadline = time.monotonic() + timeout_s
     reason = f"No coordinator responded within {timeout_s:g} s."
     while pending:
@@ -400,14 +419,13 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview
 # Starting and stopping actors
 
 
-def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> Any | None:
+def _start(actor_class: type[_RayActor], name: str, options: ActorOptions, *args: Any) -> Any | None:
     """Starts an actor without waiting for it. Returns its handle, or None if the name is already in use."""
     if find(name) is not None:
         return None
     log_name = name.partition("/")[2].replace("/", "-")
     options = dataclasses.replace(options, log_file=f"{options.data_dir}/logs/{log_name}.log")
-    remote: Any = ray.remote(actor_class)
-    configured = remote.options(
+    configured = _ray_class(actor_class).options(
         num_cpus=0,
         max_restarts=-1,
         max_task_retries=0,
