@@ -347,6 +347,16 @@ def find_all(cluster: str, role: str) -> dict[str, Any]:
     return find_each(name for name in actor_names(cluster) if ActorName.parse(name).role == role)
 
 
+def _invoke(handle: Any, method: str, *args: Any) -> Any:
+    """Starts a call of an actor's method, and returns the reference to its result."""
+    if not hasattr(handle, "invoke"):
+        raise UnsupportedVersion(
+            "The running cluster has rayqueue 0.1, which this release can neither use nor upgrade. Manage it with 0.1. "
+            "To copy its topics, start this release with another --name and --data-dir, and see docs/upgrades.md."
+        )
+    return handle.invoke.remote(method, *args)
+
+
 def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Calls a method of an actor and returns its result.
 
@@ -355,7 +365,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
     """
-    return result(handle.invoke.remote(method, *args), method, timeout_s)
+    return result(_invoke(handle, method, *args), method, timeout_s)
 
 
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
@@ -363,7 +373,7 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
 
     Failures are logged at `level`.
     """
-    references = {name: handle.invoke.remote(method, *args) for name, handle in handles.items()}
+    references = {name: _invoke(handle, method, *args) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s
     results = {}
     for name, reference in references.items():
@@ -399,7 +409,7 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview
     Raises:
         BrokerNotAvailable: No active coordinator responded in time.
     """
-    pending = [handle.invoke.remote("overview") for handle in coordinators]
+    pending = [_invoke(handle, "overview") for handle in coordinators]
     deadline = time.monotonic() + timeout_s
     reason = f"No coordinator responded within {timeout_s:g} s."
     while pending:

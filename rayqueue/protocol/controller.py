@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.format.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -41,7 +41,7 @@ class BrokerInfo(ApiMessage):
     drain: DrainReason | None = None
 
 
-class Endpoint(ApiMessage, frozen=True, cache_hash=True):
+class Endpoint(FrozenApiMessage, frozen=True, cache_hash=True):
     """The address of a replica actor, and the incarnation that must be listening there."""
 
     broker_id: int

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from rayqueue._internal.version import __version__
 from rayqueue.errors import UnsupportedVersion
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
 
 
-class Release(ApiMessage, frozen=True):
+class Release(FrozenApiMessage, frozen=True):
     """A release of rayqueue, and the lowest and the highest feature level that it supports."""
 
     version: str

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rayqueue._internal.murmur2 import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -22,14 +22,14 @@ CONSUMER_GROUP = "consumer"  # KIP-848, for native consumers and Kafka clients.
 CLASSIC_GROUP = "classic"  # JoinGroup and SyncGroup, for Kafka clients.
 
 
-class GroupPartition(ApiMessage, frozen=True, order=True, gc=False):
+class GroupPartition(FrozenApiMessage, frozen=True, order=True, gc=False):
     """Identifies a partition by its topic id, so that a recreated topic is a different topic."""
 
     topic_id: TopicId
     partition: int
 
 
-class AssignedTopic(ApiMessage, frozen=True):
+class AssignedTopic(FrozenApiMessage, frozen=True):
     """The id and the name of a topic, and some of its partitions in ascending order."""
 
     topic_id: bytes
@@ -80,7 +80,7 @@ class GroupCoordinatorAddress(ApiMessage):
 # Membership
 
 
-class InitialTopic(ApiMessage, frozen=True):
+class InitialTopic(FrozenApiMessage, frozen=True):
     """A topic that existed when a consumer subscribed, and its number of partitions at that time."""
 
     topic_id: TopicId
@@ -88,14 +88,14 @@ class InitialTopic(ApiMessage, frozen=True):
     partitions: int
 
 
-class SubscribedExpression(ApiMessage, frozen=True):
+class SubscribedExpression(FrozenApiMessage, frozen=True):
     """A topic name or a pattern, and the topics that matched it when the consumer subscribed."""
 
     expression: Name
     initial_topics: LongList[InitialTopic]
 
 
-class RayProcess(ApiMessage, frozen=True):
+class RayProcess(FrozenApiMessage, frozen=True):
     """The Ray job and the Ray actor in which a member runs, for display. An id is "" if there is none."""
 
     job_id: Name = ""
@@ -171,7 +171,7 @@ class GroupHeartbeatResponse(ApiMessage):
 # Offsets
 
 
-class CommittedOffset(ApiMessage, frozen=True):
+class CommittedOffset(FrozenApiMessage, frozen=True):
     """The position of a group in a partition.
 
     Attributes:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 
-class Process(ApiMessage, frozen=True):
+class Process(FrozenApiMessage, frozen=True):
     """A process that should be running according to the metadata.
 
     Attributes:
@@ -28,7 +28,7 @@ class Process(ApiMessage, frozen=True):
     port: int
 
 
-class Rejection(ApiMessage, frozen=True):
+class Rejection(FrozenApiMessage, frozen=True):
     """The requests that were rejected with one error for one topic.
 
     Attributes:

@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitResponse
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 NO_GENERATION = -1
 MAX_REGEX_CHARACTERS = 4_096
@@ -25,7 +25,7 @@ Regex = Annotated[str, msgspec.Meta(max_length=MAX_REGEX_CHARACTERS)]
 # Classic groups
 
 
-class GroupProtocol(ApiMessage, frozen=True):
+class GroupProtocol(FrozenApiMessage, frozen=True):
     """A protocol that a classic member supports. For a consumer, this is an assignor and the subscription."""
 
     name: Name

@@ -29,6 +29,10 @@ class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The base of every struct in a request or a response."""
 
 
+class FrozenApiMessage(ApiMessage, frozen=True):  # type: ignore[misc]
+    """The base of the immutable ones. Type checkers accept a frozen struct only below a frozen base."""
+
+
 @dataclass(frozen=True)
 class Since:
     """Marks a field that older versions of its message do not have.
