@@ -26,11 +26,11 @@ NEWEST_VERSION = 1
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The base of every struct in a request or a response."""
+    """The base of the mutable structs in a request or a response."""
 
 
-class FrozenApiMessage(ApiMessage, frozen=True):  # type: ignore[misc]
-    """The base of the immutable ones. Type checkers accept a frozen struct only below a frozen base."""
+class FrozenApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    """The base of the frozen structs in a request or a response. Type checkers need a frozen base for them."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ def in_version(value: Any, version: int) -> Any:
     Raises:
         UnsupportedVersion: Such a field does not have its default value, and it is not ignorable.
     """
-    if isinstance(value, ApiMessage):
+    if isinstance(value, msgspec.Struct):
         return _fields_in_version(value, version)
     if isinstance(value, list | tuple | set | frozenset):
         return [in_version(item, version) for item in value]
@@ -70,7 +70,7 @@ def in_version(value: Any, version: int) -> Any:
     return value
 
 
-def _fields_in_version(message: ApiMessage, version: int) -> list[Any]:
+def _fields_in_version(message: msgspec.Struct, version: int) -> list[Any]:
     tag = message.__struct_config__.tag
     values = [] if tag is None else [tag]
     for field, since in versioned_fields(type(message)):
