@@ -249,7 +249,7 @@ class AlterConfigRequest(ApiMessage):
     validate_only: bool = False
 
 
-class AlterSchemaRequest(msgspec.Struct, array_like=True):
+class AlterSchemaRequest(ApiMessage):
     """Adds a version to the schema of a typed topic. A retry of a request that has succeeded changes nothing.
 
     Attributes:

@@ -107,8 +107,8 @@ def _layouts() -> Iterator[tuple[str, str]]:
             yield f"offsets topic value {value.__name__}, version {_tag(value)}", describe(value)
     yield f"checkpoint, version {checkpoint.VERSION}", describe(checkpoint.Checkpoint)
     yield f"producer snapshot, version {checkpoint.VERSION}", describe(ProducerStateEntry)
-    yield f"index entry, version {checkpoint.VERSION}", batch_header.ENTRY_FIELDS.format
-    yield f"batch header, version {ipc.FORMAT_VERSION}", ipc._HEADER.format
+    yield f"index entry, version {checkpoint.VERSION}", batch_header._ENTRY.format
+    yield f"batch header, version {batch_header.FORMAT_VERSION}", ipc._HEADER.format
     for content in JSON_FILES:
         yield f"JSON file {content.__name__}, version {data_files.FORMAT_VERSION}", describe(content)
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, Since
 from tests.formats.layouts import broken_promises, current_layouts, describe, native_apis, read_snapshot
 
 
@@ -33,7 +33,10 @@ def test_every_struct_of_an_rpc_rejects_unknown_fields():
     infos = msgspec.inspect.multi_type_info([one for api in native_apis() for one in (api.request, api.response)])
     found = struct_types(infos)
     assert len(found) > len(native_apis())
-    assert [one for one in found if not issubclass(one, ApiMessage | FrozenApiMessage)] == []
+    lenient = [
+        one for one in found if not (one.__struct_config__.array_like and one.__struct_config__.forbid_unknown_fields)
+    ]
+    assert lenient == []
 
 
 class Original(ApiMessage):

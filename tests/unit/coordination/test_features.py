@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import UnsupportedVersion
+from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.features import THIS_RELEASE, Release
 from rayqueue.server.coordination import brokers, metadata
@@ -27,7 +28,7 @@ PROCESSES = [
 OLD_BROKER = metadata.BrokerRecord(1, "other", "old broker", "host", 6, "node", 1, "", OLD)
 FENCED, REMOVED = metadata.BrokerFencingRecord(1, True), metadata.BrokerDrainRecord(1, rpc.DrainReason.REMOVAL)
 WITH_REPLICA = [
-    metadata.TopicRecord("t", b"id", b"", False, ""),
+    metadata.TopicRecord("t", b"id", UNTYPED),
     metadata.PartitionRecord(b"id", 0, [0, 1], 0, isr=[0], elr=[], leader=0, leader_epoch=0, partition_epoch=0),
 ]
 
