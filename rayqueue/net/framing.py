@@ -120,11 +120,16 @@ def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
     lowest, highest = handshake.api_versions.get(api.key, (0, -1))
     version = min(highest, api.max_version)
     if version < lowest or version < api.min_version:
-        offer = f"only versions {lowest} to {highest}" if api.key in handshake.api_versions else "no version"
+        role = handshake.identity.role
+        if api.key not in handshake.api_versions:
+            raise UnsupportedVersion(
+                f"The {role} does not support the {api.name} request. Check the address. If the cluster runs an older "
+                "release of rayqueue, upgrade it."
+            )
+        older, newer = (f"the {role}", "this process") if highest < api.min_version else ("this process", f"the {role}")
         raise UnsupportedVersion(
-            f"The {handshake.identity.role} supports {offer} of the {api.name} request, and this process needs one of "
-            f"versions {api.min_version} to {api.max_version}. Check the address, and upgrade the side that runs the "
-            "older rayqueue release."
+            f"The rayqueue release of {older} is too old for that of {newer}, so they have no common version of the "
+            f"{api.name} request. Use the same or a neighbouring release, from 0.2 on."
         )
     return version
 

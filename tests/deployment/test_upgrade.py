@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -37,7 +38,8 @@ RELEASE, LEVEL = THIS_RELEASE.version, THIS_RELEASE.max_level
 
 
 @pytest.fixture
-def new(tmp_path) -> Build:
+def new(tmp_path, ray_address, monkeypatch) -> Build:
+    monkeypatch.setenv("RAY_ADDRESS", ray_address)  # The builds run in subprocesses.
     return next_release(tmp_path / "new")
 
 
@@ -173,6 +175,22 @@ def test_cluster_from_a_wheel_is_upgraded_by_a_job_with_the_next_wheel(new, data
     for actor in ray_actors.actor_names(NAME):
         path, has_secret = ray.get(ray.get_actor(actor, "rayqueue").__ray_call__.remote(origin))
         assert "py_modules_files" in path and not has_secret
+
+
+@pytest.mark.soak
+def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place(new, data_dir, tmp_path):
+    installed = Build(tmp_path / "installed", "998.0.0")
+    installed.command("start", "--name", NAME, "--data-dir", data_dir)
+    with rayqueue.AdminClient(cluster=NAME) as admin, rayqueue.Producer(cluster=NAME) as producer:
+        admin.create_topic("kept")
+        producer.produce("kept", b"before").result()
+        shutil.rmtree(installed.directory)
+        shutil.copytree(new.directory, installed.directory)
+        installed.command("upgrade", "--name", NAME)
+        installed.command("upgrade", "--name", NAME, "--finalize")
+        producer.produce("kept", b"after").result()
+    assert_runs(NEXT_RELEASE, NEXT_LEVEL)
+    assert installed.command("topic", "consume", "kept", "-e", "--name", NAME).split() == ["before", "after"]
 
 
 @pytest.mark.soak

@@ -6,6 +6,7 @@ has published. A published layout never changes.
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import importlib
 import json
@@ -29,12 +30,16 @@ from rayqueue.protocol.api import Api
 from rayqueue.protocol.versions import NEWEST_VERSION, versioned_fields
 from rayqueue.server import data_files
 from rayqueue.server.coordination import metadata
+from rayqueue.server.coordination.drains import RemoveBroker
+from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 
 SNAPSHOT = Path(__file__).with_name("snapshot.json")
+# An older coordinator would ignore a new field of these requests. A new method must carry it instead.
+RAY_REQUESTS = (RemoveBroker, StartSettings)
 JSON_FILES = (
     BrokerIdentity,
     CoordinatorAddresses,
@@ -60,7 +65,7 @@ def describe(annotation: Any, version: int = NEWEST_VERSION) -> str:
         return f"enum{[member.value for member in annotation]}"
     if issubclass(annotation, msgspec.Struct):
         return _describe_struct(annotation, version)
-    if hasattr(annotation, "_fields"):  # A named tuple.
+    if hasattr(annotation, "_fields") or dataclasses.is_dataclass(annotation):  # A named tuple has `_fields`.
         return f"({', '.join(f'{name}: {describe(hint)}' for name, hint in get_type_hints(annotation).items())})"
     return annotation.__name__
 
@@ -91,6 +96,8 @@ def _layouts() -> Iterator[tuple[str, str]]:
         for version in range(api.min_version, api.max_version + 1):
             yield f"request {api.key} {api.name}, version {version}", describe(api.request, version)
             yield f"response {api.key} {api.name}, version {version}", describe(api.response, version)
+    for request in RAY_REQUESTS:
+        yield f"request {request.__name__} through Ray", describe(request)
     for record in get_args(metadata.Record):
         yield f"metadata record {_tag(record)}", f"level {record.required_level}: {describe(record)}"
     yield f"metadata snapshot, version {metadata.SNAPSHOT_VERSION}", describe(metadata._ImageSnapshot)
