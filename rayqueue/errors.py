@@ -137,7 +137,7 @@ class IncompatibleSchema(SchemaMismatch):
         field: The path of the field, such as `"address.zip"`, or `None` if the error concerns the whole schema.
     """
 
-    code = 1030
+    code = 1040
 
     def __init__(self, *args: object, field: str | None = None) -> None:
         super().__init__(*args)
@@ -147,7 +147,7 @@ class IncompatibleSchema(SchemaMismatch):
 class UnknownSchemaVersion(RayQueueError):
     """A batch or a request refers to a schema version that the receiver does not have as expected. Retriable."""
 
-    code = 1031
+    code = 1041
     retriable = True
 
 

@@ -137,7 +137,8 @@ def create(
     """
     if schema is not None and schema_file is not None:
         raise click.UsageError("--schema cannot be used with --schema-file.")
-    from rayqueue.client.values.schema_text import parse_schema, read_schema_file
+    from rayqueue.client.values.schema_text import read_schema_file
+    from rayqueue.format.type_text import parse_schema
 
     columns = None
     if schema is not None:

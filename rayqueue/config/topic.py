@@ -30,7 +30,7 @@ BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
 # The topic settings that Kafka does not have.
-NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by"})
+NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by", "schema.validation"})
 # The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
 # the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}

@@ -343,6 +343,7 @@ RAYQUEUE_FAMILIES = (
     ),
     _traffic("records_in", "Records that producers have written."),
     _traffic("bytes_in", "Stored bytes of the batches that producers have written."),
+    _traffic("records_rescued", "Records from Kafka clients that did not fit the schema of a lenient topic."),
     _traffic("records_out", "Records that consumers have fetched, including mapped reads."),
     _traffic("bytes_out", "Bytes of the batches that consumers have fetched, including mapped reads."),
     _subscription(

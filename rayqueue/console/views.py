@@ -20,7 +20,6 @@ from rayqueue.client.admin.descriptions import (
     describe_partition,
 )
 from rayqueue.client.admin.settings import describe_topic_config
-from rayqueue.client.values.schema_text import parse_schema
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
 from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
@@ -29,6 +28,7 @@ from rayqueue.console.security import not_a_write
 from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import field_tree
+from rayqueue.format.type_text import parse_schema
 from rayqueue.health.status import PartitionStatus
 from rayqueue.types import TopicPartition
 

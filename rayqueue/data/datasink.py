@@ -22,6 +22,7 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import PICKLED_OBJECT
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import declared_type
@@ -92,7 +93,7 @@ def write_topic(
         _check_schema(dataset, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        sink = TopicDatasink(target, LogSchema(info.schema).stored(), write_id)
+        sink = TopicDatasink(target, _writable_fields(LogSchema(info.schema)), write_id)
         log.info("Started write %d to topic %s", write_id, topic)
         try:
             records = _execute(dataset, sink, {"ray_remote_args": ray_remote_args, "concurrency": concurrency})
@@ -130,7 +131,9 @@ def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> Non
     schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
     if isinstance(schema, pa.Schema) and schema.names:
         topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-        topic.convert_table(_restore_types(pa.Table.from_batches([], schema), topic.schema.stored()), target.key_column)
+        topic.convert_table(
+            _restore_types(pa.Table.from_batches([], schema), _writable_fields(topic.schema)), target.key_column
+        )
 
 
 def _describe_cause(error: BaseException) -> str:
@@ -149,7 +152,7 @@ class TopicDatasink(Datasink[int]):
 
     Args:
         target: The topic.
-        schema: The topic's log schema.
+        schema: The result of `_writable_fields` for the topic.
         write_id: The id of the write.
 
     Attributes:
@@ -188,6 +191,14 @@ class TopicDatasink(Datasink[int]):
         self.records = sum(map(int, write_result.write_returns))  # Ray Data returns NumPy integers.
 
 
+def _writable_fields(schema: LogSchema) -> pa.Schema:
+    """Returns the stored field for each name that a dataset can use, including former names and system columns."""
+    stored = schema.stored(OPTIONAL_COLUMNS)
+    former_names = schema.former_names.current if schema.former_names else {}
+    renamed = [stored.field(name).with_name(former) for former, name in former_names.items() if name is not None]
+    return pa.schema([*stored, *renamed])
+
+
 def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
     """Reverses the changes that Ray Data makes to columns when it passes them to a function as rows or NumPy arrays.
 
@@ -197,7 +208,7 @@ def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
 
     Args:
         table: A block of the dataset.
-        schema: The topic's log schema.
+        schema: The result of `_writable_fields` for the topic.
 
     Raises:
         SchemaMismatch: A value does not fit its column.

@@ -38,7 +38,7 @@ from rayqueue.client.arguments import column_names
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.client.values.decoding import column_to_storage, to_declared
-from rayqueue.client.values.tables import TopicLayout
+from rayqueue.client.values.tables import TopicLayout, allowing_nulls, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
@@ -52,8 +52,10 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RangeChanged
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
+from rayqueue.format.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
@@ -98,7 +100,8 @@ def read_topic(
     """Creates a Ray dataset from a range of a topic.
 
     The range is resolved to offsets during this call. The dataset therefore has the same rows every time it executes,
-    and does not include records that arrive later. `count()`, `schema()` and `size_bytes()` do not start any tasks.
+    and does not include records that arrive later. It also keeps its columns if the topic's schema changes.
+    `count()`, `schema()` and `size_bytes()` do not start any tasks.
     Read tasks prefer nodes that have a replica, where they memory-map the segment files.
 
     On a compacted topic or with `on_missing="earliest"`, an execution returns the records that remain at that time.
@@ -112,7 +115,8 @@ def read_topic(
         start_offset: The first record to read. See `topic_range` for the accepted values.
         end_offset: The first record not to read. See `topic_range` for the accepted values.
         columns: The columns to return, in this order. Other columns are not decoded. The default for a typed topic is
-            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. A metadata column gets a leading
+            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. You can also select `timestamp_type`,
+            `key`, `headers`, `tombstone`, `rescued_value` and `rescued_error`. A metadata column gets a leading
             underscore if the topic has a column with its name. The default for an untyped topic is the columns of
             `ray.data.read_kafka`.
         group_id: The consumer group that the position `"committed"` refers to.
@@ -141,12 +145,14 @@ def read_topic(
         connection.update(options)
         allow_pickle = ConsumerConfig.parse(connection).allow_pickle
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
-        layout = TopicLayout(info, allow_pickle)
-        schema = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names).schema
+        layout = TopicLayout(info, allow_pickle, offsets.schema_version)
+        selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
+        schema = selection.schema
         warn_about_pickles(info.name, schema)
         # Ray cannot put string and binary views into its object store.
         schema = pa.schema([kind.storage_field if kind.has_views else kind.field for kind in map(ColumnType, schema)])
-        intervals, column_bytes = measure_range(client, offsets, layout, on_missing)
+        intervals, widths = measure_range(client, offsets, layout, on_missing)
+        column_bytes = {name: widths[source] for name, source in zip(schema.names, selection.sources, strict=True)}
         brokers = client.metadata.brokers
     if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
         by_node = {ANY_NODE: intervals}
@@ -285,7 +291,10 @@ def measure_range(
             total_records += records
     names = layout.metadata_columns
     computed = {names.offset: 8, names.partition: 4, names.timestamp_type: 4, names.topic: 4 + len(layout.topic)}
-    return intervals, computed | {name: size / max(1, total_records) for name, size in total_bytes.items()}
+    widths = {name: size / max(1, total_records) for name, size in total_bytes.items()}
+    # A column that the measured batches lack consists of nulls. The floor also keeps the sum of any columns positive.
+    stored = layout.schema.stored(OPTIONAL_COLUMNS)
+    return intervals, computed | {name: width or null_size(stored.field(name).type) for name, width in widths.items()}
 
 
 def replica_nodes(
@@ -578,7 +587,8 @@ def _with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
     size does not depend on the timing of the fetches.
     """
     stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
-    return pa.Table.from_arrays(list(map(to_declared, stored, map(ColumnType, schema))), schema=schema)
+    columns = list(map(to_declared, stored, map(ColumnType, schema)))
+    return pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns))
 
 
 def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) -> Iterator[pa.Table]:
@@ -593,12 +603,12 @@ def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) ->
         count += table.num_rows
         if count < rows:
             continue
-        joined = pa.concat_tables(buffered)
+        joined = concat_tables(buffered)
         for start in range(0, count - rows + 1, rows):
             yield _combine_computed_columns(joined.slice(start, rows), computed)
         buffered, count = [joined.slice(count - count % rows)], count % rows
     if count:
-        yield _combine_computed_columns(pa.concat_tables(buffered), computed)
+        yield _combine_computed_columns(concat_tables(buffered), computed)
 
 
 def _combine_computed_columns(table: pa.Table, computed: Collection[str]) -> pa.Table:

@@ -8,11 +8,15 @@ An archive is a directory with the records of one topic::
     .lock                                                           locked while a draft is renamed, on local disks
 
 The file names determine which offsets the archive contains. Each file also has a JSON object in its metadata, under the
-key `rayqueue`, with its offsets, the topic's id and the topic's number of partitions.
+key `rayqueue`, with its offsets, the topic's id, the topic's number of partitions and its schema definition.
+
+A file of a typed topic has one schema version, and only those optional system columns that the partition has used. A
+restore converts all files to the newest version in the archive.
 """
 
 from __future__ import annotations
 
+import base64
 import fcntl
 import hashlib
 import json
@@ -24,7 +28,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import partial
@@ -32,6 +36,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
@@ -41,13 +46,20 @@ from pyarrow.dataset import HivePartitioning, get_partition_keys
 from rayqueue._internal.files import OsFiles
 from rayqueue.client.arguments import positive_int
 from rayqueue.client.producer.accumulator import ProducerTopic
-from rayqueue.client.values.tables import TopicLayout
+from rayqueue.client.values.coercion import TableConverter
+from rayqueue.client.values.decoding import to_declared
+from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, fetch_watermarks, resolve_range
 from rayqueue.data.writer import RowsWritten, RowWriter, WriteTarget, named_producer_id
 from rayqueue.errors import ArchiveMismatch, ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.format.batch_header import HAS_KEYS, HAS_RESCUED, HAS_TOMBSTONES
+from rayqueue.format.log_schema import LogSchema, SchemaHistory
+from rayqueue.format.projection import layout_converter
+from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
+from rayqueue.format.schemas import declared_type
 from rayqueue.protocol.controller import TopicInfo
 
 log = logging.getLogger("rayqueue.data")
@@ -106,7 +118,8 @@ def to_parquet(
 ) -> TopicArchive:
     """Copies a topic to Parquet files, skipping the records that the directory already contains.
 
-    Each file contains consecutive offsets of one partition, with the columns of `Consumer.consume_arrow`. A file
+    Each file contains consecutive offsets of one partition, with the columns of `Consumer.consume_arrow`. For a
+    typed topic, it also has `key`, `headers`, `tombstone` and the rescued columns if its records use them. A file
     becomes visible only when it is complete, so you can interrupt and repeat the call. Concurrent calls are safe on a
     local file system. Use `from_parquet` to restore the records.
 
@@ -138,7 +151,7 @@ def to_parquet(
     )
     with connect(settings) as (client, connection):
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-        archive = _Archive(*_resolve_path(path, filesystem), info)
+        archive = _Archive(*_resolve_path(path, filesystem), info, offsets.schema_version)
         archived = archive.offsets()
         if not isinstance(source, TopicRange):
             offsets = offsets.part([*offsets, *_deleted_since(archived, client)])
@@ -179,11 +192,16 @@ def _archive_partition(
     offset_column = archive.layout.metadata_columns.offset
     while missing := (offsets - archive.offsets()).intervals.get(partition):
         start, end = missing[0]
-        with closing(reader.read(offsets.part([Slice(partition, start, end)]))) as tables:
-            table = next(tables, None)
+        with closing(reader.read(offsets.part([Slice(partition, start, end)]), archive.columns)) as tables:
+            table, optional_columns = next(tables, None), 0
             while start < end:
-                with closing(_Draft(archive, partition, start, options)) as draft:
+                optional_columns |= 0 if table is None else archive.optional_columns(table)
+                with closing(
+                    _Draft(archive, partition, start, archive.file_schema(optional_columns), options)
+                ) as draft:
                     while table is not None and (capacity := draft.capacity()):
+                        if archive.optional_columns(table) & ~optional_columns:
+                            break  # The table needs a file with more columns.
                         draft.append(table.slice(0, capacity))
                         next_offset = table[offset_column][min(capacity, table.num_rows) - 1].as_py() + 1
                         table = table.slice(capacity) if capacity < table.num_rows else next(tables, None)
@@ -198,13 +216,19 @@ def _archive_partition(
 class _Archive:
     """An archive directory. The constructor creates it if necessary.
 
+    Attributes:
+        columns: The columns to read from the topic.
+
     Raises:
         ArchiveMismatch: The directory contains other Parquet files, or the archive of an earlier topic.
     """
 
-    def __init__(self, filesystem: fs.FileSystem, path: str, info: TopicInfo) -> None:
+    def __init__(self, filesystem: fs.FileSystem, path: str, info: TopicInfo, schema_version: int | None) -> None:
         self.filesystem = filesystem
-        self.layout = TopicLayout(info)
+        self.layout = layout = TopicLayout(info, schema_version=schema_version)
+        self._optional_fields = layout.metadata_columns.optional_fields() if layout.typed else []
+        self.columns = [*layout.table_schema.names, *(field.name for _, field in self._optional_fields)]
+        self._definition = info.schema.at_version(layout.schema.version)
         self._path = path
         self._partition_count = len(info.partitions)
         filesystem.create_dir(path, recursive=True)
@@ -214,6 +238,24 @@ class _Archive:
     def offsets(self) -> TopicRange:
         """Returns the offsets that the archive contains."""
         return TopicRange(self.layout.topic, {}, self.layout.topic_id.hex()).part(self._files())
+
+    def optional_columns(self, table: pa.Table) -> int:
+        """Returns the bits of the optional system columns that a table with `columns` uses."""
+        attributes, names = 0, self.layout.metadata_columns
+        for bit, field in self._optional_fields:
+            column = table[field.name]
+            if pc.any(column).as_py() if field.name == names.tombstone else column.null_count < len(column):
+                attributes |= bit
+        if self.layout.key_column and not attributes & HAS_RESCUED:
+            attributes &= ~HAS_KEYS  # The key column has the keys.
+        return attributes
+
+    def file_schema(self, optional_columns: int) -> pa.Schema:
+        """Returns the schema of a file with the given optional system columns."""
+        fields = list(self.layout.table_schema)
+        if optional_columns & (HAS_TOMBSTONES | HAS_RESCUED):
+            fields[LEADING_COLUMNS:] = [field.with_nullable(True) for field in fields[LEADING_COLUMNS:]]
+        return pa.schema([*fields, *(field for bit, field in self._optional_fields if optional_columns & bit)])
 
     def file_name(self, contents: Slice) -> str:
         return f"{self.layout.topic}-{contents.partition}-{contents.start:020}-{contents.end:020}.parquet"
@@ -231,6 +273,7 @@ class _Archive:
             "records": records,
             "partitions": self._partition_count,
             "key_column": self.layout.key_column,
+            "schema": base64.b64encode(msgspec.msgpack.encode(self._definition)).decode(),
         }
         return {_METADATA_KEY: json.dumps(metadata).encode()}
 
@@ -298,8 +341,9 @@ class _Draft:
         records: The number of records that were appended.
     """
 
-    def __init__(self, archive: _Archive, partition: int, start: int, options: _FileOptions) -> None:
+    def __init__(self, archive: _Archive, partition: int, start: int, schema: pa.Schema, options: _FileOptions) -> None:
         self.records = 0
+        self._schema = schema
         self._archive = archive
         self._options = options
         self._row_group: list[pa.Table] = []
@@ -308,7 +352,7 @@ class _Draft:
         self._path = archive.draft_path(partition, start)
         self._stream = archive.filesystem.open_output_stream(self._path)
         try:
-            self._writer = pq.ParquetWriter(self._stream, archive.layout.table_schema, compression=options.compression)
+            self._writer = pq.ParquetWriter(self._stream, schema, compression=options.compression)
         except pa.ArrowException as error:
             self._delete()
             if isinstance(error, pa.ArrowNotImplementedError):
@@ -324,6 +368,7 @@ class _Draft:
         return self._options.max_records - self.records
 
     def append(self, table: pa.Table) -> None:
+        table = pa.Table.from_arrays(table.select(self._schema.names).columns, schema=self._schema)
         self._row_group.append(table)
         self._row_group_bytes += table.nbytes
         self.records += table.num_rows
@@ -426,13 +471,14 @@ def from_parquet(
     paths = _list_files(filesystem, base, [ignore] if isinstance(ignore, str) else ignore)
     with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
         files = list(pool.map(partial(_inspect_file, filesystem, producer_topic), paths))
+    files = _with_newest_schema(files)
     _check_schemas(files, producer_topic, key_column)
     _warn_about_directory_columns(files, base, topic)
     sequences = _order_files(files, target)
     _check_partition_count(files, producer_topic)
     # Sequence numbers identify rows only while the routing is unchanged, so the routing is part of the producer id.
     routing = (
-        f"{target.partitions} {producer_topic.partitioner.strategy} {producer_topic.partition_column} {key_column}"
+        f"{target.partitions} {producer_topic.partitioner.strategy} {producer_topic.partition_field_id} {key_column}"
     )
 
     def load(writer: RowWriter, sequence: Sequence[_InputFile]) -> Iterator[RowsWritten]:
@@ -467,6 +513,7 @@ class _InputFile:
         table_rows: The number of rows to read at a time.
         archive: The metadata from `to_parquet`, or None if the file is not part of an archive.
         has_keys: Whether the file has a column `key` that may contain a value.
+        upgrade: Converts the tables of an archived file to the archive's newest schema version, or is None.
     """
 
     path: str
@@ -477,6 +524,7 @@ class _InputFile:
     table_rows: int
     archive: dict[str, Any] | None
     has_keys: bool
+    upgrade: Callable[[pa.Table], pa.Table] | None = None
 
     @property
     def partition(self) -> int | None:
@@ -571,6 +619,40 @@ def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.File
     return _InputFile(info.path, identity, schema, path_columns, int96_columns, table_rows, archive, _has_keys(footer))
 
 
+def _with_newest_schema(files: list[_InputFile]) -> list[_InputFile]:
+    """Gives all files of a typed topic's archive the columns of the newest one. Fields are matched by their ids."""
+    archived = {file.path: _archived_definition(file) for file in files if file.archive and file.archive["typed"]}
+    if len({file.archive["topic_id"] for file in files if file.archive}) != 1 or not archived:
+        return files
+    history = SchemaHistory(max(archived.values(), key=lambda definition: definition.version))
+    upgraded = []
+    for file in files:
+        if file.path in archived and 0 < (version := archived[file.path].version) < history.latest:
+            upgrade = partial(_upgrade, TableConverter(history.version(version), file.path), history.current)
+            file = replace(file, upgrade=upgrade)
+        upgraded.append(file)
+    return upgraded
+
+
+def _archived_definition(file: _InputFile) -> SchemaDefinition:
+    assert file.archive is not None
+    try:
+        return msgspec.msgpack.decode(base64.b64decode(file.archive["schema"]), type=SchemaDefinition)
+    except KeyError:  # Release 0.1 had no schema versions.
+        return UNTYPED
+    except (ValueError, TypeError) as error:
+        raise ArchiveMismatch(f"The schema in the metadata of {file.path} is invalid: {error}") from error
+
+
+def _upgrade(converter: TableConverter, newest: LogSchema, table: pa.Table) -> pa.Table:
+    batch = converter.convert(table, 0)
+    attributes = converter.schema.attributes_of(batch)
+    batch = layout_converter(converter.schema, attributes, newest, attributes).convert(batch)
+    kinds = list(map(declared_type, batch.schema))
+    columns = [to_declared(pa.chunked_array([column]), kind) for column, kind in zip(batch.columns, kinds, strict=True)]
+    return pa.Table.from_arrays(columns, schema=pa.schema([kind.field for kind in kinds]))
+
+
 def _has_keys(footer: pq.FileMetaData) -> bool:
     indexes = [index for index in range(footer.num_columns) if footer.schema.column(index).path == "key"]
     chunks = (footer.row_group(group).column(index) for index in indexes for group in range(footer.num_row_groups))
@@ -618,7 +700,8 @@ def _check_schemas(files: Sequence[_InputFile], topic: ProducerTopic, key_column
         if file.schema not in checked:
             checked.append(file.schema)
             try:
-                topic.convert_table(pa.Table.from_batches([], file.schema), key_column)
+                empty = pa.Table.from_batches([], file.schema)
+                topic.convert_table(empty if file.upgrade is None else file.upgrade(empty), key_column)
             except SchemaMismatch as error:
                 raise SchemaMismatch(f"{file.path}: {error}") from error
 
@@ -675,7 +758,7 @@ def _read_file(filesystem: fs.FileSystem, file: _InputFile) -> Iterator[pa.Table
                 table = _with_int96_columns(table, next(nanoseconds), file.int96_columns)
             for name, value in file.path_columns.items():
                 table = table.append_column(name, pa.repeat(value, table.num_rows))
-            yield table
+            yield table if file.upgrade is None else file.upgrade(table)
 
 
 def _with_int96_columns(table: pa.Table, nanoseconds: pa.RecordBatch, zones: Mapping[str, str | None]) -> pa.Table:

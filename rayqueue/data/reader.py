@@ -61,13 +61,15 @@ class RangeReader(Consumer):
             max_records: The maximum number of rows in a table. By default a table has about 8 MB.
 
         Yields:
-            Tables that are not empty. Each contains records of one interval.
+            Tables that are not empty, in the range's schema version. Each contains records of one interval.
 
         Raises:
             OffsetOutOfRange: The log ends before the range does, or records were deleted and `on_missing` is "error".
             UnknownTopicOrPartition: The topic was deleted.
         """
         names = column_names(columns)
+        if offsets.topic_id:
+            self._core.subscriptions.fix_schema_version(bytes.fromhex(offsets.topic_id), offsets.schema_version)
         refresh_metadata = True
         for partition, start, end in offsets:
             while start < end:

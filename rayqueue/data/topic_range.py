@@ -11,7 +11,7 @@ from datetime import datetime
 from numbers import Integral
 from typing import Any, Literal, NamedTuple
 
-from rayqueue.client.arguments import as_int64, timestamp_ms
+from rayqueue.client.arguments import as_int64, positive_int, timestamp_ms
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
@@ -43,27 +43,41 @@ class TopicRange:
     """An immutable set of offsets in one topic. It can be compared, pickled and saved as JSON.
 
     The record at an offset never changes, so a range identifies a version of a dataset. Reading it returns the same
-    records until retention deletes them. On a compacted topic, it returns the records that remain.
+    records until retention deletes them. On a compacted topic, it returns the records that remain. The
+    records keep the columns that the topic had when the range was created, even after its schema has changed.
+
+    Two ranges are equal if they have the same offsets of the same topic.
 
     Attributes:
         topic: The name of the topic.
         topic_id: The topic's id as 32 hexadecimal digits. `""` matches any topic with that name.
         intervals: A mapping from partition number to sorted, disjoint `(start, end)` pairs. `end` is exclusive.
             Partitions without offsets are omitted.
+        schema_version: The schema version in which the records are read, or `None` for the version at the time of
+            the read. It is also `None` for an untyped topic.
     """
 
-    __slots__ = ("intervals", "topic", "topic_id")
+    __slots__ = ("intervals", "schema_version", "topic", "topic_id")
 
     topic: str
     topic_id: str
     intervals: Mapping[int, tuple[Interval, ...]]
+    schema_version: int | None
 
-    def __init__(self, topic: str, intervals: Mapping[int, Iterable[Interval]], topic_id: str = "") -> None:
+    def __init__(
+        self,
+        topic: str,
+        intervals: Mapping[int, Iterable[Interval]],
+        topic_id: str = "",
+        schema_version: int | None = None,
+    ) -> None:
         """Creates a range. The intervals may be unsorted and may overlap.
 
         Raises:
-            ConfigError: An interval is invalid.
+            ConfigError: An interval or the schema version is invalid.
         """
+        version = None if schema_version is None else positive_int(schema_version, "schema_version")
+        object.__setattr__(self, "schema_version", version)
         merged = {partition: _merge(partition, intervals[partition]) for partition in sorted(intervals)}
         object.__setattr__(self, "topic", topic)
         object.__setattr__(self, "topic_id", topic_id)
@@ -79,8 +93,12 @@ class TopicRange:
 
     @property
     def digest(self) -> str:
-        """A hash of the range as 16 hexadecimal digits, for naming output that is derived from these records."""
-        return hashlib.blake2b(json.dumps(self.to_dict()).encode(), digest_size=8).hexdigest()
+        """A hash of the range as 16 hexadecimal digits, for naming output that is derived from these records.
+
+        It differs between the schema versions of a topic.
+        """
+        saved = self._offsets_as_dict() if self.schema_version in (None, 1) else self.to_dict()
+        return hashlib.blake2b(json.dumps(saved).encode(), digest_size=8).hexdigest()
 
     def __iter__(self) -> Iterator[Slice]:
         """Yields each interval as `(partition, start, end)`, sorted by partition and offset."""
@@ -103,23 +121,23 @@ class TopicRange:
             partition: _subtract(intervals, other.intervals.get(partition, ()))
             for partition, intervals in self.intervals.items()
         }
-        return TopicRange(self.topic, remaining, self.topic_id)
+        return TopicRange(self.topic, remaining, self.topic_id, self.schema_version)
 
     def part(self, slices: Iterable[Slice]) -> TopicRange:
         """Returns a range of the same topic with the given offsets, which do not have to be in this range."""
         intervals: dict[int, list[Interval]] = {}
         for partition, start, end in slices:
             intervals.setdefault(partition, []).append((start, end))
-        return TopicRange(self.topic, intervals, self.topic_id)
+        return TopicRange(self.topic, intervals, self.topic_id, self.schema_version)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, TopicRange) and self.to_dict() == other.to_dict()
+        return isinstance(other, TopicRange) and self._offsets_as_dict() == other._offsets_as_dict()
 
     def __hash__(self) -> int:
         return hash((self.topic, self.topic_id, tuple(self)))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return TopicRange, (self.topic, dict(self.intervals), self.topic_id)
+        return TopicRange, (self.topic, dict(self.intervals), self.topic_id, self.schema_version)
 
     def __repr__(self) -> str:
         parts = [f"{partition}: {start}-{end}" for partition, start, end in self]
@@ -128,6 +146,10 @@ class TopicRange:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
+        saved = self._offsets_as_dict()
+        return saved if self.schema_version is None else {**saved, "schema_version": self.schema_version}
+
+    def _offsets_as_dict(self) -> dict[str, Any]:
         intervals = {str(partition): list(map(list, pairs)) for partition, pairs in self.intervals.items()}
         return {"format": _FORMAT, "topic": self.topic, "topic_id": self.topic_id, "intervals": intervals}
 
@@ -145,7 +167,7 @@ class TopicRange:
                     f"{_FORMAT}."
                 )
             intervals = {int(n): [(start, end) for start, end in pairs] for n, pairs in saved["intervals"].items()}
-            return cls(saved["topic"], intervals, saved["topic_id"])
+            return cls(saved["topic"], intervals, saved["topic_id"], saved.get("schema_version"))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             if isinstance(error, ConfigError):
                 raise
@@ -246,6 +268,13 @@ def topic_range(
         return resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)[1]
 
 
+def range_of(
+    info: TopicInfo, intervals: Mapping[int, Iterable[Interval]], schema_version: int | None = None
+) -> TopicRange:
+    """Returns a range with a topic's id, and with its current schema version unless another one is given."""
+    return TopicRange(info.name, intervals, info.topic_id.hex(), schema_version or info.schema.version or None)
+
+
 def resolve_range(
     client: MetadataClient,
     connection: ConnectionSettings,
@@ -263,7 +292,11 @@ def resolve_range(
             raise ConfigError("A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id.")
         check_topic_id(source, info.topic_id)
         # With the id, a reader also notices if the topic is recreated later.
-        return info, TopicRange(source.topic, source.intervals, info.topic_id.hex())
+        if (source.schema_version or 0) > info.schema.version:
+            raise ConfigError(
+                f"{source!r} has schema version {source.schema_version}, which topic {info.name!r} does not have."
+            )
+        return info, range_of(info, source.intervals, source.schema_version)
 
     starts, ends = _positions_by_partition(info, start_offset), _positions_by_partition(info, end_offset)
     if isinstance(end_offset, Mapping) and (without_start := ends.keys() - starts.keys()):
@@ -283,7 +316,7 @@ def resolve_range(
         if start < end:
             check_available(info.name, Slice(partition, start, end), Watermarks(low, high), on_missing)
             intervals[partition] = [(max(start, low), max(end, low))]
-    return info, TopicRange(info.name, intervals, info.topic_id.hex())
+    return info, range_of(info, intervals)
 
 
 def _positions_by_partition(info: TopicInfo, positions: Positions) -> dict[int, Position]:

@@ -36,7 +36,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.values.decoding import column_to_storage, stack_tensors, to_objects
-from rayqueue.client.values.tables import CONVERSION_ERRORS, TopicLayout, to_dataframe
+from rayqueue.client.values.tables import CONVERSION_ERRORS, TopicLayout, concat_tables, to_dataframe
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
@@ -126,18 +126,23 @@ def train_iterator(
     with connect(settings) as (client, connection):
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
     connection["allow_pickle"] = allow_pickle
-    layout = TopicLayout(info, ConsumerConfig.parse(connection).allow_pickle)
-    schema = layout.project(column_names(columns)).schema
-    warn_about_pickles(info.name, schema)
+    allow_pickle, names = ConsumerConfig.parse(connection).allow_pickle, column_names(columns)
+    layout = TopicLayout(info, allow_pickle, offsets.schema_version)
+    # A checkpoint that the caller loads later may have a version in which a dropped column still exists.
+    former_names = layout.schema.former_names.current if layout.schema.former_names else {}
+    existing = names and [name for name in names if former_names.get(name, name) is not None]
+    warn_about_pickles(info.name, layout.project(existing).schema)
     shards = shards_per_rank(batch_size) if shuffle else 1
 
     def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
         slices = shuffle_blocks(remaining, whole, seed, epoch) if shuffle else remaining
         return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last)
 
-    def start_prefetcher(plan: TrainingPlan) -> Prefetcher:
+    def start_prefetcher(plan: TrainingPlan, whole: TopicRange) -> Prefetcher:
+        layout = TopicLayout(info, allow_pickle, whole.schema_version)
+        schema = layout.project(names).schema
         reader = RangeReader(connection, on_missing)
-        tables = _read_batches(reader, offsets, plan, plan.shards_of(rank), schema, layout.metadata_columns)
+        tables = _read_batches(reader, whole, plan, plan.shards_of(rank), schema, layout.metadata_columns)
         batches = map(convert, tables)
         return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)
 
@@ -196,7 +201,7 @@ class TrainIterator:
         self,
         whole: TopicRange,
         create_plan: Callable[[TopicRange, TopicRange, int], TrainingPlan],
-        start_prefetcher: Callable[[TrainingPlan], Prefetcher],
+        start_prefetcher: Callable[[TrainingPlan, TopicRange], Prefetcher],
     ) -> None:
         self._create_plan = create_plan
         self._start_prefetcher = start_prefetcher
@@ -226,7 +231,7 @@ class TrainIterator:
             try:
                 if self._prefetcher is None:
                     self._plan, self._step = self._create_plan(self._remaining(), self._whole, self.epoch), 0
-                    self._prefetcher = self._start_prefetcher(self._plan)
+                    self._prefetcher = self._start_prefetcher(self._plan, self._whole)
                 batch = self._prefetcher.take()
             except BaseException:
                 self.close()  # After Ctrl-C, a batch may have been taken but not yielded.
@@ -253,7 +258,8 @@ class TrainIterator:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resumes from the result of `state_dict`, even with a different number of workers or batch size.
 
-        The range in the state replaces the iterator's range.
+        The range in the state replaces the iterator's range, so the batches have the columns that the topic had when
+        that range was created.
 
         Raises:
             ConfigError: The state is invalid or belongs to a different topic.
@@ -411,7 +417,7 @@ def _read_batches(
             for part in plan.batch(shard, step)
             for table in cursor.take(part)
         ]
-        yield pa.concat_tables(tables) if tables else pa.Table.from_batches([], schema)
+        yield concat_tables(tables) if tables else pa.Table.from_batches([], schema)
 
 
 def _read_slices(

@@ -37,7 +37,7 @@ from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.topic_range import Interval, TopicRange
+from rayqueue.data.topic_range import Interval, TopicRange, range_of
 from rayqueue.errors import (
     ConfigError,
     DeliveryTimeout,
@@ -139,7 +139,7 @@ class RowRouter:
         self._written = np.array([identity.next_sequences.get(p, 0) for p in range(partition_count)], dtype=np.int64)
 
     def route(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
-        """Routes the next rows, which have the topic's log schema.
+        """Routes the next rows, which `ProducerTopic.convert_table` has returned.
 
         Raises:
             SchemaMismatch: The keys have a type that cannot be hashed.
@@ -431,4 +431,4 @@ def find_written(client: MetadataClient, info: TopicInfo, write_id: int, starts:
         for partition, result in results.items():
             intervals[partition] += result.intervals
         pending = {partition: result.next_offset for partition, result in results.items() if result.next_offset >= 0}
-    return TopicRange(info.name, intervals, info.topic_id.hex())
+    return range_of(info, intervals)

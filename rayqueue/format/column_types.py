@@ -33,6 +33,7 @@ CATEGORIES_KEY = b"rayqueue:categories"
 
 PICKLED_OBJECT = "ray.data.arrow_pickled_object"
 UUID = "arrow.uuid"
+JSON = "arrow.json"
 _ARROW_TENSOR = "arrow.fixed_shape_tensor"
 _ARROW_RAGGED_TENSOR = "arrow.variable_shape_tensor"
 _RAY_TENSORS = ("ray.data.arrow_tensor", "ray.data.arrow_tensor_v2")
@@ -179,6 +180,11 @@ class ColumnType:
         return self.extension == PICKLED_OBJECT
 
     @property
+    def is_json(self) -> bool:
+        """Whether the values are JSON texts."""
+        return self.extension == JSON and self.storage in (pa.string(), pa.large_string())
+
+    @property
     def has_pickles(self) -> bool:
         """Whether this field or a nested one contains pickled Python objects."""
         return any(node.is_pickled for node in self.walk())
@@ -245,12 +251,16 @@ class ColumnType:
     def __str__(self) -> str:
         if self.is_plain:
             return str(self.base)
+        if self.is_json and self.base == pa.string():
+            return "json"
         if self.tensor is not None:
             shape = ", ".join(map(str, self.tensor.value_shape or "?" * self.tensor.ndim))
             return f"{self.extension}<{self.tensor.item_type}, ({shape})>"
         text = str(self.base)
         if any(child.has_extension for child in self.children):
             fields = ", ".join(f"{child.field.name}: {child}" for child in self.children)
+            if pa.types.is_map(self.base):
+                fields = ", ".join(map(str, self.children[0].children))
             size = f"[{self.base.list_size}]" if pa.types.is_fixed_size_list(self.base) else ""
             text = f"{text.partition('<')[0]}<{fields}>{size}"
         parameters = f", {repr(self.metadata)[2:-1]}" if self.metadata else ""

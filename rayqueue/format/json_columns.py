@@ -14,8 +14,11 @@ rounding is that of a number to the nearest value of a float column.
 | List, struct | An array, an object | |
 | Map | An object if its keys are distinct strings, and otherwise an array of `[key, value]` | Either form |
 | UUID | A string | |
+| JSON | The value itself, or a string if the stored text is not valid JSON | |
 | Fixed-shape tensor | Nested arrays | |
 | Dictionary, other extension type | The storage type | |
+
+An integer for a time has the unit of its column, such as milliseconds for `timestamp[ms]`. The unit is never guessed.
 
 Replica actors run this code on hostile input. It handles only storage types, so it never resolves an extension type. It
 builds arrays from their buffers, because the first call of `pa.array` imports pandas.
@@ -38,6 +41,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
+from functools import cached_property
 from itertools import chain, pairwise, repeat
 from typing import Any
 
@@ -72,12 +76,19 @@ _CHUNK_VALUES = 1 << 14
 MAX_CONVERSION_BYTES = 128 << 20
 _CONVERSION_BYTES_PER_BYTE = 4
 _CONTAINER_BYTES = 96
+# A lenient read checks values in blocks, and checks each value of a block that fails. That is slow, so it is limited.
+_RESCUE_BLOCK = 32
+_MAX_SINGLE_CHECKS = 100_000
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _SECONDS_PER_DAY = 86_400
 _EPOCH = datetime(1970, 1, 1)
 _EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
 _FIRST_DAY, _LAST_DAY = (date.min - _EPOCH.date()).days, (date.max - _EPOCH.date()).days
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+
+_NOT_AN_OBJECT = "The value must be a JSON object with the topic's columns"
+_UNKNOWN_FIELD = "the topic's schema has no such field"
+NULL_IN_REQUIRED_FIELD = "the value is null or missing, but the field is not nullable"
 
 _INTEGER = re.compile(r"-?\d{1,20}", re.ASCII)
 _NUMBER = re.compile(r"[-+]?\d+(\.\d+)?([eE][-+]?\d+)?", re.ASCII)
@@ -88,6 +99,8 @@ _DURATION = re.compile(
 )
 
 encode_json = msgspec.json.Encoder().encode
+_encode_with_decimals = msgspec.json.Encoder(decimal_format="number").encode
+_check_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _parse_with_floats = msgspec.json.Decoder().decode
 _parse_with_decimals = msgspec.json.Decoder(float_hook=Decimal).decode
 
@@ -97,18 +110,24 @@ class InvalidJson(Exception):
 
     Attributes:
         reason: What is wrong with the value.
+        summary: The reason without the value, so that it is the same for many records.
         path: The names of the column and of the nested fields that contain the value.
         index: The position of the record.
     """
 
-    def __init__(self, reason: str, *path: str) -> None:
+    def __init__(self, reason: str, *path: str, summary: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
+        self.summary = summary or reason
         self.path = list(path)
         self.index = 0
 
     def __str__(self) -> str:
-        return f"Field {'.'.join(self.path)!r:.200}: {self.reason}." if self.path else f"{self.reason}."
+        return _sentence(self.path, self.reason)
+
+
+def _sentence(path: Sequence[str], reason: str) -> str:
+    return f"Field {'.'.join(path)!r:.200}: {reason}." if path else f"{reason}."
 
 
 class JsonRows:
@@ -120,9 +139,16 @@ class JsonRows:
 
     def __init__(self, columns: Sequence[ColumnType]) -> None:
         self._row = _Struct(ColumnType(pa.field("", pa.struct([]))), columns)
+        # Floats are faster to parse, but only float columns accept them, because they may have lost digits.
+        has_json = any(node.is_json for column in columns for node in column.walk())
+        self._parsers = [_parse_with_decimals] if has_json else [_parse_with_floats, _parse_with_decimals]
 
     def read(
-        self, texts: Sequence[bytes], hook: RowHook | None = None, max_null_bytes: float = math.inf
+        self,
+        texts: Sequence[bytes],
+        hook: RowHook | None = None,
+        max_null_bytes: float = math.inf,
+        find_first: bool = True,
     ) -> list[pa.Array]:
         """Returns one array for each column. A missing field is null, and an unknown field is an error.
 
@@ -131,16 +157,48 @@ class JsonRows:
             hook: Changes each parsed object before it is converted. It may be called several times for a row.
             max_null_bytes: The memory that nulls may take. A null has the full size of a fixed-size type, so a few
                 bytes of JSON could otherwise become gigabytes.
+            find_first: Whether an error must describe the first invalid row, which takes longer.
 
         Raises:
-            InvalidJson: A row is invalid. The error describes the first one.
+            InvalidJson: A row is invalid.
             RecordTooLarge: The nulls exceed `max_null_bytes`.
         """
         chunks = []
         for rows in _chunks(texts):
-            columns, max_null_bytes = self._read_chunk(texts, rows, hook, max_null_bytes)
+            columns, max_null_bytes = self._read_chunk(texts, rows, hook, max_null_bytes, find_first)
             chunks.append(columns)
-        return chunks[0] if len(chunks) == 1 else [pa.concat_arrays(parts) for parts in zip(*chunks, strict=True)]
+        return _join_chunks(chunks)
+
+    def read_leniently(
+        self, texts: Sequence[bytes], hook: RowHook | None = None, max_null_bytes: float = math.inf
+    ) -> tuple[list[pa.Array], dict[int, str]]:
+        """Works like `read`, but leaves out whatever does not fit. All columns must be nullable.
+
+        An unknown field is omitted, and a field with an invalid value is null. A struct is null if a required field of
+        it is, and a list or a map is null if one of its items is invalid. A text that is not an object has no fields.
+
+        Args:
+            texts: One text for each row.
+            hook: Changes each parsed object in place. If it raises `InvalidJson`, the object is used as it is then.
+            max_null_bytes: The memory that nulls may take.
+
+        Returns:
+            The columns, and the first reason for each row from which something was left out.
+
+        Raises:
+            RecordTooLarge: The nulls exceed `max_null_bytes`.
+        """
+        chunks, budget, rescue = [], _NullBudget(max_null_bytes), _Rescue(max_null_bytes)
+        for rows in _chunks(texts):
+            objects = rescue.parse(texts[rows.start : rows.stop], rows)
+            for row, parsed in zip(rows, objects, strict=True) if hook is not None else ():
+                try:
+                    hook(row, parsed)  # type: ignore[misc]
+                except InvalidJson as error:
+                    rescue.note(row, error.path, error.summary)
+            self._row.rescue_fields(objects, list(rows), (), rescue)
+            chunks.append(self._row.read_fields(objects, budget))
+        return _join_chunks(chunks), rescue.reasons
 
     def write(self, columns: Sequence[pa.Array]) -> list[dict[str, Any]]:
         """Returns the rows as objects for `encode_json`."""
@@ -156,7 +214,7 @@ class JsonRows:
         return sum(_names_size(name, column) for name, column in zip(self._row.names, columns, strict=True))
 
     def _read_chunk(
-        self, texts: Sequence[bytes], rows: range, hook: RowHook | None, max_null_bytes: float
+        self, texts: Sequence[bytes], rows: range, hook: RowHook | None, max_null_bytes: float, find_first: bool
     ) -> tuple[list[pa.Array], float]:
         """Returns the columns of some rows, and the memory that remains for nulls."""
 
@@ -165,18 +223,17 @@ class JsonRows:
             if hook is not None:
                 objects = list(map(hook, part, objects))
             if set(map(type, objects)) - {dict}:
-                raise InvalidJson("The value must be a JSON object with the topic's columns")
+                raise InvalidJson(_NOT_AN_OBJECT)
             budget = _NullBudget(max_null_bytes)
             return self._row.read_fields(objects, budget), budget.remaining
 
-        # Floats are faster to parse, but only float columns accept them, because they may have lost digits.
-        for parse in (_parse_with_floats, _parse_with_decimals):
+        for parse in self._parsers:
             try:
                 return convert(rows, parse)
             except InvalidJson as error:
                 failure = error
         # The conversion works column by column, so a binary search has to find the first invalid row.
-        while len(rows) > 1:
+        while find_first and len(rows) > 1:
             first_half = rows[: len(rows) // 2]
             try:
                 convert(first_half, _parse_with_decimals)
@@ -185,6 +242,19 @@ class JsonRows:
                 rows, failure = first_half, error
         failure.index = rows.start
         raise failure
+
+
+def _join_chunks(chunks: list[list[pa.Array]]) -> list[pa.Array]:
+    return chunks[0] if len(chunks) == 1 else [pa.concat_arrays(parts) for parts in zip(*chunks, strict=True)]
+
+
+def is_json(text: str) -> bool:
+    """Returns whether a text is one valid JSON value."""
+    try:
+        _check_syntax(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def bytes_to_json(value: bytes) -> str | dict[str, bytes]:
@@ -240,7 +310,9 @@ def _parse(texts: Sequence[bytes], parse: Callable[[bytes], Any]) -> list[Any]:
     except ArithmeticError:
         raise InvalidJson("The value contains a number that is out of range") from None
     except (msgspec.DecodeError, ValueError) as error:
-        raise InvalidJson(f"The value is not one valid JSON object ({error})") from None
+        raise InvalidJson(
+            f"The value is not one valid JSON object ({error})", summary="The value is not valid JSON"
+        ) from None
     return values
 
 
@@ -261,6 +333,43 @@ class _NullBudget:
             raise RecordTooLarge("The null and missing fields of the batch take too much memory. Send smaller batches.")
 
 
+class _Rescue:
+    """The state of one lenient read.
+
+    Attributes:
+        reasons: The first reason for each row that does not fit.
+        single_checks: The number of values that may still be checked one by one.
+    """
+
+    def __init__(self, max_null_bytes: float) -> None:
+        self.reasons: dict[int, str] = {}
+        self.single_checks = _MAX_SINGLE_CHECKS
+        self.max_null_bytes = max_null_bytes
+
+    def note(self, row: int, path: Sequence[str], reason: str) -> None:
+        if row not in self.reasons:
+            self.reasons[row] = _sentence(path, reason)
+
+    def parse(self, texts: Sequence[bytes], rows: range) -> list[dict[str, Any]]:
+        """Returns one object for each text. It is empty if the text is not an object."""
+        try:
+            values = _parse(texts, _parse_with_decimals)
+        except InvalidJson:
+            values = list(map(self._parse_one, texts, rows))
+        for position, value in enumerate(values):
+            if type(value) is not dict:
+                self.note(rows[position], (), _NOT_AN_OBJECT)
+                values[position] = {}
+        return values
+
+    def _parse_one(self, text: bytes, row: int) -> Any:
+        try:
+            return _parse([text], _parse_with_decimals)[0]
+        except InvalidJson as error:
+            self.note(row, error.path, error.summary)
+            return {}
+
+
 class _Form(ABC):
     """The JSON form of one type. The subclasses never see nulls.
 
@@ -279,7 +388,7 @@ class _Form(ABC):
         if type(None) not in classes:
             return self.read_present(values, classes, budget)
         if not self.column.field.nullable:
-            raise InvalidJson("the value is null or missing, but the field is not nullable")
+            raise InvalidJson(NULL_IN_REQUIRED_FIELD)
         present = [value for value in values if value is not None]
         budget.spend((len(values) - len(present)) * self.null_size)
         array = self.read_present(present, classes - {type(None)}, budget)
@@ -300,6 +409,72 @@ class _Form(ABC):
             return self.write_present(array)
         present = iter(self.write_present(array.drop_null()))
         return [next(present) if is_valid else None for is_valid in validity(array).tolist()]
+
+    def rescue(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
+        """Removes what does not fit from inside parsed values, and returns the positions of those that still do not.
+
+        Args:
+            values: The values, which can be null.
+            rows: The row that contains each value.
+            path: The names of the fields that contain the values.
+            rescue: Receives the reasons.
+        """
+        misfits, present = set(), []
+        for position, value in enumerate(values):
+            if value is not None:
+                present.append(position)
+            elif not self.column.field.nullable:
+                rescue.note(rows[position], path, NULL_IN_REQUIRED_FIELD)
+                misfits.add(position)
+        found = self.rescue_present([values[at] for at in present], [rows[at] for at in present], path, rescue)
+        return misfits | {present[position] for position in found}
+
+    def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
+        """Is `rescue` for values other than null. A type without fields keeps or loses each value as a whole."""
+
+        def problem(start: int, stop: int) -> InvalidJson | None:
+            part = values[start:stop]
+            try:
+                self.read_present(part, set(map(type, part)), _NullBudget(rescue.max_null_bytes))
+            except InvalidJson as error:
+                return error
+            return None
+
+        misfits: set[int] = set()
+        if not values or problem(0, len(values)) is None:
+            return misfits
+        for start in range(0, len(values), _RESCUE_BLOCK):
+            block = range(start, min(len(values), start + _RESCUE_BLOCK))
+            for position in block if problem(block.start, block.stop) else ():
+                rescue.single_checks -= 1
+                if rescue.single_checks < 0:
+                    rescue.note(rows[position], path, "the batch has too many invalid values to check each of them")
+                    misfits.add(position)
+                elif (error := problem(position, position + 1)) is not None:
+                    rescue.note(rows[position], [*path, *error.path], error.summary)
+                    misfits.add(position)
+        return misfits
+
+    def rescue_items(
+        self, item: _Form, groups: dict[int, list[Any]], rows: list[int], path: tuple[str, ...], rescue: _Rescue
+    ) -> set[int]:
+        """Rescues the items of the containers at some positions, and returns the positions with an invalid item."""
+        owners = [position for position, items in groups.items() for _ in items]
+        items = list(chain.from_iterable(groups.values()))
+        return {owners[at] for at in item.rescue(items, [rows[owner] for owner in owners], path, rescue)}
+
+    def split_by_shape(
+        self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue, unpack: Callable[[Any], Any]
+    ) -> tuple[dict[int, Any], set[int]]:
+        """Returns the result of `unpack` by position, and the positions for which it raises `ValueError`."""
+        unpacked, misfits = {}, set()
+        for position, value in enumerate(values):
+            try:
+                unpacked[position] = unpack(value)
+            except ValueError as error:
+                rescue.note(rows[position], path, self.summary(str(error)))
+                misfits.add(position)
+        return unpacked, misfits
 
     @abstractmethod
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -327,7 +502,14 @@ class _Form(ABC):
 
     def invalid(self, value: Any, reason: str) -> InvalidJson:
         shown = str(value) if isinstance(value, Decimal) else reprlib.repr(value)
-        return InvalidJson(f"{shown:.80} is not a valid {self.column!s:.200} ({reason:.200})")
+        return InvalidJson(f"{shown:.80} is not a valid {self.type_text} ({reason:.200})", summary=self.summary(reason))
+
+    def summary(self, reason: str) -> str:
+        return f"the value is not a valid {self.type_text} ({reason:.200})"
+
+    @cached_property
+    def type_text(self) -> str:
+        return f"{self.column!s:.200}"
 
     def from_data(self, count: int, data: Any) -> pa.Array:
         """Returns an array of a fixed-width type with the given memory."""
@@ -342,6 +524,8 @@ def _form(column: ColumnType) -> _Form:
     types, kind = pa.types, column.storage
     if column.extension == UUID:
         return _Uuid(column)
+    if column.is_json:
+        return _Json(column)
     if column.tensor is not None:
         return _RaggedTensor(column, column.children) if column.tensor.shape is None else _FixedTensor(column)
     if types.is_struct(kind):
@@ -522,6 +706,25 @@ class _String(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return array.to_pylist()
+
+
+class _Json(_String):
+    """Any JSON value, which is stored as compact text. Its numbers keep all of their digits."""
+
+    def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
+        try:
+            array = binary_array(list(map(_encode_with_decimals, values))).view(pa.string())
+        except RecursionError:
+            raise InvalidJson("the value is nested too deeply") from None
+        return array if array.type == self.type else array.cast(self.type)
+
+    def write_present(self, array: pa.Array) -> list[Any]:
+        # The leader does not check the texts of native producers. Unchecked, one could add fields to its record. A line
+        # break in valid JSON is whitespace, and would break the formats that have one record on each line.
+        return [
+            msgspec.Raw(text.replace("\n", " ").replace("\r", " ")) if is_json(text) else text
+            for text in array.to_pylist()
+        ]
 
 
 class _Binary(_Form):
@@ -725,7 +928,7 @@ class _Struct(_Form):
             name = min(unknown)
             similar = difflib.get_close_matches(name[:100], self.names, n=1, cutoff=0.5)
             hint = f"the closest is {similar[0]!r}" if similar else f"it has {', '.join(self.names[:20])}"
-            raise InvalidJson(f"the topic's schema has no such field ({hint:.400})", name)
+            raise InvalidJson(f"{_UNKNOWN_FIELD} ({hint:.400})", name)
         arrays = []
         for name, form in zip(self.names, self._forms, strict=True):
             try:
@@ -735,9 +938,41 @@ class _Struct(_Form):
                 raise
         return arrays
 
+    def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
+        if self.column.tensor is not None:
+            return super().rescue_present(values, rows, path, rescue)
+        objects, misfits = self.split_by_shape(values, rows, path, rescue, _as_object)
+        positions = list(objects)
+        found = self.rescue_fields(list(objects.values()), [rows[at] for at in positions], path, rescue)
+        return misfits | {positions[at] for at in found}
+
+    def rescue_fields(
+        self, objects: list[dict[str, Any]], rows: list[int], path: tuple[str, ...], rescue: _Rescue
+    ) -> set[int]:
+        """Removes unknown and invalid fields, and returns the positions of the objects that lack a required one."""
+        known = set(self.names)
+        for row, fields in zip(rows, objects, strict=True):
+            for name in sorted(fields.keys() - known):
+                rescue.note(row, [*path, name], _UNKNOWN_FIELD)
+                del fields[name]
+        misfits, used = set(), set().union(*objects)
+        for name, form in zip(self.names, self._forms, strict=True):
+            if name in used or not form.column.field.nullable:
+                found = form.rescue(list(map(dict.get, objects, repeat(name))), rows, (*path, name), rescue)
+                for position in found:
+                    objects[position][name] = None
+                misfits |= set() if form.column.field.nullable else found
+        return misfits
+
     def write_fields(self, arrays: Sequence[pa.Array]) -> list[dict[str, Any]]:
         columns = [form.write(array) for form, array in zip(self._forms, arrays, strict=True)]
         return list(map(dict, map(zip, repeat(self.names), zip(*columns, strict=True))))
+
+
+def _as_object(value: Any) -> Any:
+    if type(value) is not dict:
+        raise ValueError("expected an object")
+    return value
 
 
 class _RaggedTensor(_Struct):
@@ -785,6 +1020,17 @@ class _List(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return _split_items(array, self.item.write(children_of(array)[0]))
+
+    def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
+        if self.column.tensor is not None:
+            return super().rescue_present(values, rows, path, rescue)
+        lists, misfits = self.split_by_shape(values, rows, path, rescue, self._as_list)
+        return misfits | self.rescue_items(self.item, lists, rows, path, rescue)
+
+    def _as_list(self, value: Any) -> Any:
+        if type(value) is not list or self._size not in (None, len(value)):
+            raise ValueError("expected an array" if self._size is None else f"expected an array of {self._size} items")
+        return value
 
     def concatenate(self, lists: list[Any], size: int | None) -> list[Any]:
         """Returns the items of JSON arrays, each of which must have `size` items unless that is None."""
@@ -834,10 +1080,17 @@ class _Map(_Form):
         entries = pa.Array.from_buffers(self.type.field(0).type, len(pairs), [None], children=children)
         return _list_array(self.type, list(map(len, values)), entries)
 
+    def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
+        maps, misfits = self.split_by_shape(values, rows, path, rescue, _map_entries)
+        for side, form in enumerate((self._key, self._item)):
+            groups = {position: [pair[side] for pair in pairs] for position, pairs in maps.items()}
+            misfits |= self.rescue_items(form, groups, rows, path, rescue)
+        return misfits
+
     def write_present(self, array: pa.Array) -> list[Any]:
         keys, items = children_of(children_of(array)[0])
         maps = _split_items(array, list(zip(self._key.write(keys), self._item.write(items), strict=True)))
-        if not isinstance(self._key, _String):
+        if type(self._key) is not _String:
             return maps
         return [entries if len(entries := dict(pairs)) == len(pairs) else pairs for pairs in maps]
 

@@ -233,6 +233,16 @@ class LogSchema:
             return np.zeros(batch.num_rows, np.bool_)
         return boolean_values(column) if self.typed else ~validity(column)
 
+    def limited_columns(self, batch: pa.RecordBatch) -> list[pa.RecordBatch]:
+        """Divides a batch into groups of columns, in each of which a row must fit into `max.message.bytes`.
+
+        A rescued record has its value twice, which must not halve the limit.
+        """
+        if not self.attributes_of(batch) & HAS_RESCUED:
+            return [batch]
+        rescued = [self.names.rescued_value, self.names.rescued_error]
+        return [batch.drop_columns(rescued), *(batch.select([name]) for name in rescued)]
+
     def check_rows(self, batch: pa.RecordBatch) -> None:
         """Checks the rules for nulls, tombstones and rescued records in a valid batch with all of its columns.
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch
 from rayqueue.format.column_types import ColumnType, read_opaque_schema
 from rayqueue.format.ipc import check_schema_message
 
@@ -127,10 +127,10 @@ def check_columns(schema: pa.Schema) -> pa.Schema:
 
 @contextmanager
 def rejecting_invalid_schemas() -> Iterator[None]:
-    """Turns every error of a block that works on a client's schema into `SchemaMismatch`."""
+    """Turns Arrow's errors in a block that works on a client's schema into `SchemaMismatch`."""
     try:
         yield
-    except SchemaMismatch:
+    except RayQueueError:
         raise
     except Exception as error:  # pyarrow raises many unrelated exception types for schemas that it cannot handle.
         raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error

@@ -43,6 +43,7 @@ class Traffic(ApiMessage, gc=False):
     bytes_in: int = 0
     records_out: int = 0
     bytes_out: int = 0
+    records_rescued: int = 0
 
 
 class ReplicationCounters(ApiMessage):

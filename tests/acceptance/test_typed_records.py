@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 
 import numpy as np
@@ -168,3 +169,17 @@ def test_topic_without_a_key_column_is_compacted_by_the_record_key(start_cluster
         producer.produce(topic, age and {"id": "x", "age": age}, key, headers=headers).result(TIMEOUT)
     wait_until(lambda: len(env.read(topic)) == 2, TIMEOUT, "the compaction")
     assert [(one.key, one.value["age"], one.headers) for one in env.read(topic)] == [(b"b", 2, HEADERS), (b"a", 4, [])]
+
+
+def test_json_column_takes_python_values_and_json_text(env: Env) -> None:
+    topic, producer = env.topic(schema=pa.schema({"x": pa.json_()})), env.default_producer
+    given = [{"a": [1, None, "é"]}, [1.5], 7, True, '"text"']
+    for value in given:
+        producer.produce(topic, {"x": value})
+    env.write_table(topic, [{"x": value} for value in given])
+    assert [json.loads(one.value["x"]) for one in env.read(topic)] == [*given[:-1], "text"] * 2
+    for invalid in ("text", float("nan"), object()):
+        with pytest.raises(errors.SchemaMismatch):
+            producer.produce(topic, {"x": invalid})
+    with pytest.raises(errors.SchemaMismatch):
+        producer.produce_batch(topic, pa.table({"x": ["{}", "{"]}))

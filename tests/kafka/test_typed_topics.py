@@ -5,11 +5,16 @@ import json
 from decimal import Decimal
 
 import pyarrow as pa
-from confluent_kafka import KafkaError
+import pytest
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import AdminClient as KafkaAdminClient
+from confluent_kafka.admin import ConfigResource, NewTopic
 
+from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
-from tests.kafka.support import build_batch
+from tests.acceptance import debezium
+from tests.acceptance.support import TIMEOUT, unique_name
+from tests.kafka.support import build_batch, parse_records
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
 
@@ -47,11 +52,11 @@ def test_invalid_record_fails_its_batch_and_names_the_field(env):
 
 
 def test_idempotent_producer_continues_after_an_invalid_record(env):
-    topic, producer, errors = env.topic(schema=RIDES), env.kafka_producer(), []
+    topic, producer, codes = env.topic(schema=RIDES), env.kafka_producer(), []
     for value in ('{"km":1}', '{"kn":2}', '{"km":3}'):
-        producer.produce(topic, value, on_delivery=lambda error, _: errors.append(error and error.code()))
+        producer.produce(topic, value, on_delivery=lambda error, _: codes.append(error and error.code()))
         assert producer.flush(TIMEOUT) == 0
-    assert errors == [None, KafkaError.INVALID_RECORD, None]
+    assert codes == [None, KafkaError.INVALID_RECORD, None]
     assert [record.value["km"] for record in env.read(topic)] == [1, 3]
 
 
@@ -82,3 +87,113 @@ def test_compaction_applies_keys_and_tombstones(start_cluster):
     wait_until(is_compacted, TIMEOUT, "compaction")
     received = [(message.key(), message.value()) for message in env.kafka_read(topic)]
     assert received[:2] == [(b"Oslo", None), (b"Rome", b'{"city":"Rome","km":3.0}')]
+
+
+def records_of(messages):
+    """Returns the key, the parsed value and the headers of each of Kafka's messages."""
+    return [(one.key(), one.value() and json.loads(one.value()), one.headers() or []) for one in messages]
+
+
+def test_cloud_events_keep_their_headers_and_keys(env):
+    topic = env.topic(schema=RIDES)
+    headers = [("ce_specversion", b"1.0"), ("ce_id", b"1"), ("content-type", b"application/json"), ("empty", None)]
+    sent = [
+        (b"\x00\xff", {"city": "Oslo", "km": 1.0}, headers),
+        (None, {"city": None, "km": None}, []),
+        (b"", None, headers[:1]),
+        (None, None, []),
+    ]
+    records = [{"key": key, "value": value and json.dumps(value), "headers": pairs} for key, value, pairs in sent]
+    assert not any(report.error() for report in env.kafka_produce(topic, records))
+    assert records_of(env.kafka_read(topic)) == sent
+    assert [(one.key, one.value, one.headers) for one in env.read(topic)] == sent
+
+
+def test_debezium_envelopes_keep_their_json_keys(env):
+    topic = env.topic(schema=debezium.SCHEMA, config={"cleanup.policy": "compact"})
+    assert not any(report.error() for report in env.kafka_produce(topic, debezium.records()))
+    assert records_of(env.kafka_read(topic)) == [(debezium.KEY, value, []) for value in debezium.ENVELOPES]
+
+
+def test_old_producer_and_old_records_follow_a_schema_change(env):
+    place = pa.struct({"city": pa.string(), "zip": pa.int16()})
+    topic = env.topic(schema=pa.schema({"km": pa.int8(), "note": pa.string(), "stops": pa.list_(place)}))
+    old = {"value": '{"km":1,"note":"n","stops":[{"city":"Oslo","zip":1}]}'}
+    env.kafka_produce(topic, [old])
+    changes = {"rename": {"km": "distance", "stops.city": "town"}, "drop": ["note", "stops.zip"]}
+    env.admin.alter_topic_schema(topic, add={"tip": pa.int8()}, widen={"km": pa.int64()}, **changes)
+    assert env.kafka_produce(topic, [old])[0].error() is None
+    assert env.kafka_produce(topic, [{"value": '{"km":1,"distance":2}'}])[0].error().code() == KafkaError.INVALID_RECORD
+    env.admin.alter_topic_schema(topic, add={"note": pa.string()})
+    env.kafka_produce(topic, [old])
+    row = {"distance": 1, "stops": [{"town": "Oslo"}], "tip": None, "note": None}
+    assert [value for _, value, _ in records_of(env.kafka_read(topic))] == [row, row, row | {"note": "n"}]
+
+
+def test_old_records_with_a_huge_new_column_are_fetched_in_parts(env):
+    topic = env.topic(schema=pa.schema({"a": pa.int8()}))
+    env.write_table(topic, pa.table({"a": [1] * 2000}))
+    env.admin.alter_topic_schema(topic, add={"embedding": pa.list_(pa.float32(), 1_000_000)})
+    records = parse_records(env.connect_to_leader(topic).fetch(topic, 0)["records"])
+    assert records and {record.value for record in records} == {b'{"a":1,"embedding":null}'}
+
+
+def test_lenient_topic_loses_no_value(env):
+    schema = pa.schema([pa.field("city", pa.string(), nullable=False), ("km", pa.float64())])
+    topic = env.topic(schema=schema, config={"schema.validation": "lenient"})
+    values = [b'{"city":"Oslo","km":1.0}', b'{"city": "Rome", "tip": 2}', b'{"km":"far"}', b"\xff", b"", b"[1]", None]
+    reports = env.kafka_produce(topic, [{"value": value, "key": b"k", "headers": {"h": b"1"}} for value in values])
+    assert [report.offset() for report in reports] == list(range(len(values)))
+
+    env.admin.alter_topic_schema(topic, add={"tip": pa.int8()})  # Rescued bytes are not parsed again.
+    received = env.kafka_read(topic)
+    assert [one.value() for one in received[1:]] == values[1:]
+    assert {(one.key(), *one.headers()) for one in received} == {(b"k", ("h", b"1"))}
+    messages = env.read(topic)
+    assert [one.rescued_value for one in messages] == [None, *values[1:]]
+    assert [bool(one.rescued_error) for one in messages] == [False, True, True, True, True, True, False]
+    assert messages[1].value == {"city": "Rome", "km": None, "tip": None} and "tip" in messages[1].rescued_error
+    with pytest.raises(errors.SchemaMismatch):
+        env.producer().produce(topic, {"city": "Oslo", "fare": 2})
+
+
+def test_rescued_value_may_be_as_large_as_any_other(env):
+    topic = env.topic(schema=RIDES, config={"schema.validation": "lenient", "max.message.bytes": 10_000})
+    connection = env.connect_to_leader(topic)
+    for size, code in ((9_000, 0), (11_000, KafkaError.MSG_SIZE_TOO_LARGE)):
+        value = json.dumps({"city": "c" * size, "tip": 1}).encode()
+        assert connection.produce(topic, build_batch([value]))["error_code"] == code
+
+
+def test_admin_client_creates_a_typed_topic_through_a_setting(env):
+    admin, name = KafkaAdminClient(env.kafka_settings()), unique_name("t")
+    text = (
+        "id:string not null,at:timestamp[ms, tz=Europe/Oslo],tags:map<string, json>,xy:fixed_size_list<item: float>[2]"
+    )
+    config = {"schema": text, "key.column": "id", "schema.validation": "lenient"}
+    admin.create_topics([NewTopic(name, 1, config=config)])[name].result(TIMEOUT)
+    topic = env.admin.describe_topic(name)
+    assert topic.key_column == "id" and not topic.schema.field("id").nullable
+    assert topic.schema.types[2:] == [pa.map_(pa.string(), pa.json_()), pa.list_(pa.float32(), 2)]
+    (described,) = admin.describe_configs([ConfigResource("topic", name)]).values()
+    assert {setting: described.result(TIMEOUT)[setting].value for setting in config} == config
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"schema": "a"},
+        {"schema": "a:int8,a:int8"},
+        {"schema": "a:timestamp[ms, Mars/Olympus]"},
+        {"schema": "a:map<null, int8>"},
+        {"schema": "a:" + "list<" * 2000 + "int8" + ">" * 2000},
+        {"schema": "a:int8", "key.column": "b"},
+        {"key.column": "a"},
+    ],
+)
+def test_invalid_schema_setting_creates_no_topic(env, config):
+    admin, name = KafkaAdminClient(env.kafka_settings()), unique_name("t")
+    with pytest.raises(KafkaException) as caught:
+        admin.create_topics([NewTopic(name, 1, config=config)])[name].result(TIMEOUT)
+    assert caught.value.args[0].code() in (KafkaError.INVALID_CONFIG, KafkaError.INVALID_RECORD)
+    assert name not in env.admin.list_topics()

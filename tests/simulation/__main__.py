@@ -31,6 +31,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,
     "coordinators": coordinators.Simulation,
     "partitions": partitions.Simulation,
+    "typed-partitions": partial(partitions.Simulation, typed=True),
     "groups": groups.Simulation,
     "kafka-groups": partial(groups.Simulation, kafka=True),
 }
@@ -38,6 +39,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
     "coordinators": coordinators.MUTANTS,
     "partitions": partitions_mutants.MUTANTS,
+    "typed-partitions": partitions_mutants.TYPED_MUTANTS,
     "groups": groups_mutants.MUTANTS,
     "kafka-groups": groups_mutants.MUTANTS,
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.framework import planted, slow_but
-from tests.simulation.partitions.mutants import MUTANTS
+from tests.simulation.partitions.mutants import MUTANTS, TYPED_MUTANTS
 from tests.simulation.partitions.simulation import Simulation
 
 # For each planted bug: a seed that finds it, and the kinds of faults that make it likely.
@@ -62,3 +62,20 @@ def test_planted_bug_is_caught(name: str) -> None:
     # Any other exception would mean that the planted code no longer fits the product.
     assert caught.problem.startswith("AssertionError"), caught.problem
     assert not Simulation(caught.seed, kinds=kinds).run().problem
+
+
+@pytest.mark.parametrize("seed", slow_but(range(4), range(15)))
+def test_invariants_hold_while_the_schema_changes(seed: int) -> None:
+    result = Simulation(seed, typed=True).run()
+    assert not result.problem, result.describe()
+    assert result.faults and result.counts["acks"] and result.counts["schema versions"] > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TYPED_MUTANTS)
+def test_planted_bug_in_schema_changes_is_caught(name: str) -> None:
+    kinds = ["late metadata", "kill"]
+    with planted(TYPED_MUTANTS, name):
+        results = (Simulation(seed, kinds=kinds, typed=True).run() for seed in range(MAX_SEEDS_PER_BUG))
+        caught = next((result for result in results if result.problem), None)
+    assert caught is not None and not Simulation(caught.seed, kinds=kinds, typed=True).run().problem

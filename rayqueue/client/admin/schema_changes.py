@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import pyarrow as pa
 
 from rayqueue.client.values.decoding import resolve
-from rayqueue.client.values.schema_text import declared_columns, parse_type
+from rayqueue.client.values.schema_text import declared_columns
 from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
@@ -29,6 +29,7 @@ from rayqueue.format.schema_changes import (
     WidenField,
 )
 from rayqueue.format.schemas import serialize_schema
+from rayqueue.format.type_text import parse_type
 from rayqueue.protocol.controller import TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.

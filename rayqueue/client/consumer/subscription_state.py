@@ -176,23 +176,32 @@ class SubscriptionState:
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
-        create_layout: Returns the columns of a topic. The console replaces it to read only storage types, and
-            a reader of a fixed range replaces it to keep its schema version.
+        create_layout: Returns the columns of a topic. The console replaces it to read only storage types.
     """
 
     def __init__(self, allow_pickle: bool = False) -> None:
-        self.create_layout: Callable[[TopicInfo], TopicLayout] = partial(TopicLayout, allow_pickle=allow_pickle)
+        self.create_layout: Callable[..., TopicLayout] = partial(TopicLayout, allow_pickle=allow_pickle)
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
         self._commits_of_result: tuple[object, dict[TopicPartitionState, int]] = (None, {})
         self._layouts: dict[str, TopicLayout] = {}
+        self._fixed_versions: dict[bytes, int | None] = {}
+
+    def fix_schema_version(self, topic_id: bytes, version: int | None) -> None:
+        """Makes the partitions that are added from now on return their records in one version, or the current one."""
+        if self._fixed_versions.get(topic_id) != version:
+            self._fixed_versions[topic_id] = version
+            self._layouts = {}
+
+    def _create_layout(self, topic: TopicInfo) -> TopicLayout:
+        return self.create_layout(topic, schema_version=self._fixed_versions.get(topic.topic_id))
 
     def add(self, topic: TopicInfo, partition: int) -> TopicPartitionState:
         """Adds a partition that has no position yet."""
         layout = self._layouts.get(topic.name)
         if layout is None or layout.topic_id != topic.topic_id:
-            layout = self._layouts[topic.name] = self.create_layout(topic)
+            layout = self._layouts[topic.name] = self._create_layout(topic)
         state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
         return state
 
@@ -201,7 +210,7 @@ class SubscriptionState:
         for name, layout in list(self._layouts.items()):
             topic = topics.get(name)
             if topic is not None and topic.topic_id == layout.topic_id and topic.schema.version > layout.schemas.latest:
-                self._layouts[name] = self.create_layout(topic)
+                self._layouts[name] = self._create_layout(topic)
                 for state in self.assignment.values():
                     if state.layout is layout:
                         state.layout = self._layouts[name]

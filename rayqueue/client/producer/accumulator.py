@@ -126,6 +126,7 @@ class ProducerTopic:
         row_validator: Validates single rows against the current version.
         partition_column: The current name of the column whose hash determines the partition, or None if the record
             key determines it.
+        partition_field_id: The field id of `partition_column`, or None.
         partition_function: The producer's own partitioner, or None.
         accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
         max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
@@ -187,7 +188,7 @@ class ProducerTopic:
         self.partitioner.configure(strategy, self.partition_count, with_leader)
         partition_by = settings.get("partition.by") if config.partitioner is None else None
         self.partition_column = partition_by or info.key_column or None
-        self._partition_field = next(
+        self.partition_field_id = next(
             (one.id for one in self.schema.root.children if one.name == self.partition_column), None
         )
         self._needs_tombstone_partition = "compact" in settings.get(
@@ -205,13 +206,15 @@ class ProducerTopic:
                 f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
                 f"{key_column!r}. Omit key_column."
             )
-        table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column)
-        check_row_sizes(table, self.max_message_bytes, self.name)
+        converter = self._converter
+        table = converter.convert(data, time.time_ns() // 1_000_000, key_column)
+        for columns in converter.schema.limited_columns(table):
+            check_row_sizes(columns, self.max_message_bytes, self.name)
         return table
 
     def partition_column_in(self, schema: LogSchema) -> str | None:
         """Returns the name that `partition_column` has in a version of the schema, or None if it has none."""
-        return next((column.name for column in schema.root.children if column.id == self._partition_field), None)
+        return next((column.name for column in schema.root.children if column.id == self.partition_field_id), None)
 
     def check_tombstone_is_routable(self) -> None:
         """Rejects a tombstone without a partition if its key does not determine where the key's records are."""

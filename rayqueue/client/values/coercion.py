@@ -11,6 +11,7 @@ such types. The `timestamp` column of a record is rounded down to milliseconds, 
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import pickle
@@ -49,6 +50,7 @@ from rayqueue.format.column_types import (
     UUID,
     ColumnType,
     children_of,
+    flatten,
     is_list,
     is_text_or_bytes,
     validity,
@@ -56,6 +58,7 @@ from rayqueue.format.column_types import (
     with_fields,
 )
 from rayqueue.format.former_names import ConflictingNames
+from rayqueue.format.json_columns import is_json
 from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
@@ -146,6 +149,8 @@ def _converter(column: ColumnType) -> _Converter | None:
         return partial(_to_tensor, column)
     if column.is_pickled:
         return _to_pickle
+    if column.is_json:
+        return _to_json_text
     if column.extension == UUID:
         return lambda value: value.bytes if isinstance(value, uuid.UUID) else value
     if column.extension == _BOOL8 and kind == pa.int8():
@@ -253,6 +258,25 @@ def _to_date(value: Any) -> Any:
     elif not isinstance(value, date):
         _to_integer(value)
     return value
+
+
+def _to_json_text(value: Any) -> str:
+    """Returns the text for a JSON column. As in Arrow, a string is the JSON text itself and not a JSON string."""
+    if not isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    if not is_json(value):
+        raise ValueError(f"{value!r:.60} is not JSON text; use json.dumps() to store a string")
+    return value
+
+
+def _check_json_texts(array: pa.Array, column: ColumnType) -> None:
+    """Raises `ValueError` if a JSON field at any depth of a storage array has a text that is not JSON."""
+    if column.is_json:
+        for text in array.drop_null().to_pylist():
+            _to_json_text(text)
+    elif column.children and column.has_extension:
+        for child, values in zip(column.children, flatten(array), strict=True):
+            _check_json_texts(values, child)
 
 
 def _to_pickle(value: Any) -> bytes:
@@ -480,7 +504,7 @@ def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
         return lambda value: 8 if type(value) is int and low <= value < high else None
     if types.is_float64(kind):
         return lambda value: 8 if type(value) is float else None
-    if types.is_string(kind) or types.is_large_string(kind):
+    if (types.is_string(kind) or types.is_large_string(kind)) and not column.is_json:
         return lambda value: len(value) if type(value) is str and value.isascii() else None
     if (types.is_binary(kind) or types.is_large_binary(kind)) and not column.is_pickled:
         return lambda value: len(value) if type(value) is bytes else None
@@ -490,7 +514,7 @@ def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
 def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:
     """Validates a value, and returns a copy for `_build_array` and its size. The copy of NaT is None."""
     if isinstance(value, bool) and not (
-        column.storage == pa.bool_() or column.is_pickled or column.extension == _BOOL8
+        column.storage == pa.bool_() or column.is_pickled or column.is_json or column.extension == _BOOL8
     ):
         raise TypeError("a bool is not a number")
     prepared = _apply(_converter(column), value)
@@ -769,6 +793,7 @@ class TableConverter:
         self._metadata_columns = schema.names
         self._timestamp_column = schema.names.timestamp
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
+        self._json_columns = [one for one in schema.extension_columns if any(node.is_json for node in one.walk())]
         self._former_names = schema.former_names
         self._topic = topic
         self._typed = schema.typed
@@ -822,6 +847,13 @@ class TableConverter:
         arrays = [convert(name, is_partial) for name in self.schema.declared]
         if not self._typed:
             return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
+        for column in self._json_columns:
+            try:
+                _check_json_texts(arrays[list(self.schema.declared).index(column.field.name)], column)
+            except ValueError as error:
+                raise SchemaMismatch(
+                    f"Column {column.field.name!r} of topic {self._topic!r} is invalid: {error}."
+                ) from None
         given = columns.keys() - {*self.schema.declared, self._timestamp_column}
         if not given:
             return self.schema.build_batch(arrays, timestamps)

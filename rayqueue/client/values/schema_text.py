@@ -1,12 +1,8 @@
-"""Arrow schemas for topics: given by the user, parsed from `name:type,...` or read from a file.
-
-`pyarrow.type_for_alias` parses the simple types. pyarrow has no parser for nested types, decimals or time zones.
-"""
+"""Arrow schemas that the user gives for a topic, as an object or in a file."""
 
 from __future__ import annotations
 
 import json
-import re
 from typing import Any
 
 import pyarrow as pa
@@ -16,21 +12,7 @@ from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
 from rayqueue.format.schemas import DEFAULT_SCHEMA, leaf_types, opaque_columns
-
-_ALIASES = {
-    "text": "string",
-    "bytes": "binary",
-    "int": "int64",
-    "long": "int64",
-    "short": "int16",
-    "date": "date32",
-    "timestamp": "timestamp[us]",
-    "duration": "duration[us]",
-}
-_SUPPORTED_TYPES = (
-    "int8 to int64, uint8 to uint64, float, double, bool, string, binary, date32, timestamp[ms], timestamp[us, UTC], "
-    "time64[us], duration[ms], decimal128(12, 2), list<TYPE>, map<TYPE, TYPE> and struct<NAME: TYPE, ...>"
-)
+from rayqueue.format.type_text import parse_type
 
 
 def declared_columns(schema: Any) -> pa.Schema:
@@ -61,65 +43,6 @@ def declared_columns(schema: Any) -> pa.Schema:
                     "or 'Europe/Berlin', or an offset such as '+02:00'."
                 ) from error
     return columns
-
-
-def parse_schema(text: str) -> pa.Schema:
-    """Parse `name:type,...`. A type can end in " not null".
-
-    Raises:
-        ConfigError: The text is not a valid schema.
-    """
-    return pa.schema([_parse_field(part) for part in _split(text)])
-
-
-def _parse_field(text: str) -> pa.Field:
-    name, _, type_name = (part.strip() for part in text.partition(":"))
-    if not name or not type_name:
-        raise ConfigError(f"Invalid column {text.strip()!r} in the schema. Expected NAME:TYPE.")
-    return pa.field(name, parse_type(type_name.removesuffix(" not null")), not type_name.endswith(" not null"))
-
-
-def parse_type(text: str) -> pa.DataType:
-    """Parse an Arrow type, written as pyarrow prints it or as a common alias.
-
-    Raises:
-        ConfigError: The text is not a valid type.
-    """
-    text = text.strip()
-    if match := re.fullmatch(r"(list|large_list|map|struct)<(.*)>", text, re.DOTALL):
-        container, parts = match[1], _split(match[2])
-        if container in ("list", "large_list") and len(parts) == 1:
-            element = parse_type(re.sub(r"^\s*(item|element)\s*:", "", parts[0]))  # pyarrow prints list<item: int64>.
-            return pa.list_(element) if container == "list" else pa.large_list(element)
-        if container == "map" and len(parts) == 2:
-            return pa.map_(parse_type(parts[0]), parse_type(parts[1]))
-        if container == "struct" and parts:
-            return pa.struct([_parse_field(part) for part in parts])
-    if match := re.fullmatch(r"decimal(128|256)?\(\s*(\d+)\s*,\s*(-?\d+)\s*\)", text):
-        try:
-            return (pa.decimal256 if match[1] == "256" else pa.decimal128)(int(match[2]), int(match[3]))
-        except ValueError as error:
-            raise ConfigError(f"Invalid type {text!r}: {error}.") from None
-    if match := re.fullmatch(r"timestamp\[(s|ms|us|ns)\s*,\s*(?:tz=)?([^\]]+)\]", text):
-        return pa.timestamp(match[1], tz=match[2].strip())
-    if match := re.fullmatch(r"fixed_size_binary\[(\d+)\]", text):
-        return pa.binary(int(match[1]))
-    try:
-        return pa.type_for_alias(_ALIASES.get(text, text))
-    except ValueError:
-        raise ConfigError(f"Unknown type {text!r}. Supported types include {_SUPPORTED_TYPES}.") from None
-
-
-def _split(text: str) -> list[str]:
-    """Split at the commas that are outside brackets."""
-    parts, depth, start = [], 0, 0
-    for index, character in enumerate(text):
-        depth += (character in "<([") - (character in ">)]")
-        if character == "," and depth == 0:
-            parts.append(text[start:index])
-            start = index + 1
-    parts.append(text[start:])
-    return [part for part in parts if part.strip()]
 
 
 def read_schema_file(path: str) -> pa.Schema | None:

@@ -213,16 +213,12 @@ class TableBuilder:
         self._row_numbers = np.arange(0, dtype=np.int64)
 
     def build(self, pieces: list[PartitionRows], columns: tuple[str, ...] | None) -> pa.Table:
-        """Returns one table with the rows of all pieces, whose topics must have the same schema.
-
-        A required column is nullable in a table in which a tombstone or a rescued record lacks its value.
-        """
+        """Returns one table with the rows of all pieces, whose topics must have the same schema."""
         schema = pieces[0].layout.project(columns).schema
         arrays = [self._build_columns(rows, rows.layout.project(columns)) for rows in pieces]
         if pieces[0].layout.typed:
-            for index, field in enumerate(schema):
-                if not field.nullable and any(piece[index].null_count for piece in arrays):
-                    schema = schema.set(index, field.with_nullable(True))
+            for piece in arrays:
+                schema = allowing_nulls(schema, piece)
         tables = [pa.Table.from_arrays(piece, schema=schema) for piece in arrays]
         return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
 
@@ -263,6 +259,27 @@ class TableBuilder:
             array = _repeat(value, field.type, max(count, _MIN_CACHED_ROWS))
             self._constants[field.name] = value, array
         return array.slice(0, count)
+
+
+def allowing_nulls(schema: pa.Schema, columns: Sequence[Any]) -> pa.Schema:
+    """Returns the schema for columns in which tombstones and rescued records may lack required values.
+
+    A required column that has a null becomes nullable, because Parquet and other consumers of Arrow rely on that flag.
+    """
+    for index, field in enumerate(schema):
+        if not field.nullable and columns[index].null_count:
+            schema = schema.set(index, field.with_nullable(True))
+    return schema
+
+
+def concat_tables(tables: Sequence[pa.Table]) -> pa.Table:
+    """Concatenates tables of one reader without copying them. They can differ as `allowing_nulls` describes."""
+    schema = tables[0].schema
+    if all(table.schema == schema for table in tables):
+        return pa.concat_tables(tables)
+    for table in tables:
+        schema = allowing_nulls(schema, table.columns)
+    return pa.concat_tables([pa.Table.from_arrays(table.columns, schema=schema) for table in tables])
 
 
 def _repeat(value: Any, arrow_type: pa.DataType, count: int) -> pa.Array:

@@ -5,6 +5,8 @@
 * The key, the headers and a null value are stored as in an untyped topic.
 * In a topic with a key column, the key is that column, as the bytes that rayqueue's producer hashes. Both kinds of
   producer therefore choose the same partition. See `log_schema.key_bytes`.
+* With `schema.validation=lenient`, a record that does not fit is *rescued*. The fields that fit become columns, and the
+  value's bytes and the reason are stored with them. A consumer receives those bytes, which are never parsed again.
 """
 
 from __future__ import annotations
@@ -20,7 +22,14 @@ from rayqueue.errors import InvalidRecord, RecordTooLarge
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import ColumnType, boolean_array
 from rayqueue.format.former_names import ConflictingNames
-from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, InvalidJson, JsonRows, encode_json
+from rayqueue.format.json_columns import (
+    MAX_CONVERSION_BYTES,
+    NULL_IN_REQUIRED_FIELD,
+    InvalidJson,
+    JsonRows,
+    RowHook,
+    encode_json,
+)
 from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
 from rayqueue.format.projection import projection
 from rayqueue.format.schemas import binary_array, timestamp_array
@@ -32,6 +41,7 @@ MAX_NULL_BYTES = 64 << 20
 MAX_VALUE_BYTES = 4 << 20
 # The text of a value is typically this many times larger than its Arrow form.
 _VALUE_EXPANSION = 2
+_OTHER_KEY = "the record key differs from this field, which is the topic's key column"
 _TOO_LARGE = "A record is too large to convert to JSON. Read it with rayqueue's consumer."
 
 
@@ -77,7 +87,7 @@ class JsonCodec:
         chosen the partition of such a record at random.
 
         Raises:
-            InvalidJsonRecord: A record does not match the schema.
+            InvalidJsonRecord: A record lacks its key, or does not match the schema of a strict topic.
             RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
         """
         schema, keys, values = self._schema, records.keys, records.values
@@ -87,49 +97,80 @@ class JsonCodec:
             )
         if config.compacted and None in keys:
             raise InvalidJsonRecord("The record has no key, but the topic is compacted.", keys.index(None))
-        columns = self._read_columns(keys, values)
+        is_lenient, is_rescued, reasons = config.schema_validation == "lenient", False, dict[int, str]()
+        try:
+            columns = self._read_strictly(keys, values, find_first=not is_lenient)
+        except InvalidJsonRecord:
+            if not is_lenient:
+                raise
+            is_rescued, hook = True, self._row_hook(keys, values, checks_required=True)
+            columns, reasons = self._partial_rows.read_leniently(_texts(values), hook, MAX_NULL_BYTES)
+
         raw_keys, headers = key_and_header_columns(records)
-        tombstones = boolean_array(np.array([value is None for value in values])) if None in values else None
+        if schema.key_column:
+            other_keys = self._keys_that_differ(keys, columns) if is_rescued else {}
+            reasons = dict.fromkeys(other_keys, f"Field {schema.key_column!r}: {_OTHER_KEY}.") | reasons
+            raw_keys = (
+                binary_array([keys[row] if row in other_keys else None for row in range(len(keys))])
+                if other_keys
+                else None
+            )
         return schema.build_batch(
             columns,
             timestamp_array(records.timestamps),
-            keys=None if schema.key_column else raw_keys,
+            keys=raw_keys,
             headers=headers,
-            tombstones=tombstones,
+            tombstones=boolean_array(np.array([value is None for value in values])) if None in values else None,
+            rescued=_rescued_columns(values, reasons) if reasons else None,
         )
 
-    def _read_columns(self, keys: list[bytes | None], values: list[bytes | None]) -> list[pa.Array]:
-        schema = self._schema
-        has_keys = bool(schema.key_column) and keys.count(None) < len(keys)
+    def _read_strictly(self, keys: list[bytes | None], values: list[bytes | None], find_first: bool) -> list[pa.Array]:
         has_tombstones = None in values
+        rows, hook = self._partial_rows if has_tombstones else self._rows, self._row_hook(keys, values, has_tombstones)
+        try:
+            columns = rows.read(_texts(values), hook, MAX_NULL_BYTES, find_first)
+        except InvalidJson as error:
+            if find_first and self._schema.key_column and error.index:  # An earlier record may have the wrong key.
+                self._read_strictly(keys[: error.index], values[: error.index], find_first)
+            raise InvalidJsonRecord(str(error), error.index) from None
+        for row, expected in self._keys_that_differ(keys, columns).items():
+            raise InvalidJsonRecord(
+                f"Field {self._schema.key_column!r}: {_OTHER_KEY}. The key is {keys[row]!r:.60}, but the field "
+                f"requires {expected!r:.60}.",
+                row,
+            )
+        return columns
+
+    def _row_hook(self, keys: list[bytes | None], values: list[bytes | None], checks_required: bool) -> RowHook | None:
+        """Returns the function that translates former names and fills the key column, or None if it has no work.
+
+        Args:
+            keys: The key of each record.
+            values: The value of each record.
+            checks_required: Whether the function also rejects nulls in required columns, except in tombstones.
+        """
+        former_names = self._schema.former_names
+        has_keys = bool(self._schema.key_column) and keys.count(None) < len(keys)
+        required = self._required if checks_required else []
 
         def prepare(index: int, row: Any) -> Any:
             if type(row) is not dict:
                 return row
-            if schema.former_names is not None:
+            if former_names is not None:
                 try:
-                    row = schema.former_names.translate_value(row)
+                    translated = former_names.translate_value(row)
                 except ConflictingNames as error:
                     raise InvalidJson(str(error), error.path) from None
+                row.clear()
+                row.update(translated)
             if has_keys and (key := keys[index]) is not None:
                 self._fill_key_column(row, key, is_tombstone=values[index] is None)
-            if has_tombstones and values[index] is not None:
-                for name in self._required:
-                    if row.get(name) is None:
-                        raise InvalidJson("the value is null or missing, but the field is not nullable", name)
+            for name in required if values[index] is not None else ():
+                if row.get(name) is None:
+                    raise InvalidJson(NULL_IN_REQUIRED_FIELD, name)
             return row
 
-        rows = self._partial_rows if has_tombstones else self._rows
-        hook = prepare if has_keys or has_tombstones or schema.former_names is not None else None
-        try:
-            columns = rows.read([b"{}" if value is None else value for value in values], hook, MAX_NULL_BYTES)
-        except InvalidJson as error:
-            if has_keys:  # An earlier record may have the wrong key.
-                self._read_columns(keys[: error.index], values[: error.index])
-            raise InvalidJsonRecord(str(error), error.index) from None
-        if has_keys:
-            self._check_keys(keys, key_bytes(columns[list(schema.declared).index(schema.key_column)]))
-        return columns
+        return prepare if has_keys or required or former_names is not None else None
 
     def _fill_key_column(self, row: dict[str, Any], key: bytes, is_tombstone: bool) -> None:
         name = self._schema.key_column
@@ -141,18 +182,18 @@ class JsonCodec:
         try:
             row[name] = parse_key(key, kind)
         except ValueError as error:
-            raise InvalidJson(str(error), name) from None
+            raise InvalidJson(str(error), name, summary="the record key does not fit the key column") from None
 
-    def _check_keys(self, keys: list[bytes | None], stored: pa.Array) -> None:
+    def _keys_that_differ(self, keys: list[bytes | None], columns: list[pa.Array]) -> dict[int, bytes | None]:
+        """Returns the rows whose key differs from the key column, each with the key that the column requires."""
+        schema = self._schema
+        if not schema.key_column or keys.count(None) == len(keys):
+            return {}
+        stored = key_bytes(columns[list(schema.declared).index(schema.key_column)])
         if binary_array(keys).equals(stored):
-            return
-        for index, (key, expected) in enumerate(zip(keys, stored.to_pylist(), strict=True)):
-            if key is not None and key != expected:
-                raise InvalidJsonRecord(
-                    f"Field {self._schema.key_column!r}: the record key is {key[:40]!r}, but this field is the topic's "
-                    f"key column and requires the key {expected[:40]!r}.",
-                    index,
-                )
+            return {}
+        pairs = enumerate(zip(keys, stored.to_pylist(), strict=True))
+        return {row: expected for row, (key, expected) in pairs if key is not None and key != expected}
 
     # Fetching
 
@@ -197,3 +238,14 @@ class JsonCodec:
         if not convertible:
             raise RecordTooLarge(_TOO_LARGE)
         return convertible
+
+
+def _texts(values: list[bytes | None]) -> list[bytes]:
+    """Returns the JSON of each record. A tombstone has no fields."""
+    return [b"{}" if value is None else value for value in values]
+
+
+def _rescued_columns(values: list[bytes | None], reasons: dict[int, str]) -> tuple[pa.Array, pa.Array]:
+    rescued = [value if row in reasons else None for row, value in enumerate(values)]
+    errors = [reasons[row].encode() if row in reasons else None for row in range(len(values))]
+    return binary_array(rescued), binary_array(errors).view(pa.string())

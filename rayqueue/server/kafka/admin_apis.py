@@ -32,11 +32,16 @@ from rayqueue.errors import (
     ProtocolError,
     RayQueueError,
     RequestTimeout,
+    SchemaMismatch,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
     UnsupportedVersion,
     from_code,
 )
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schema_changes import SchemaDefinition
+from rayqueue.format.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
+from rayqueue.format.type_text import format_schema, parse_schema
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
@@ -56,6 +61,10 @@ MIN_TIMEOUT_S = 5.0
 MAX_TIMEOUT_S = 30.0
 # These limits bound the time for which one response occupies the event loop.
 MAX_DESCRIBED_RESOURCES = 5_000
+# With these settings, a Kafka admin client creates a typed topic. They are not stored as settings.
+SCHEMA_SETTING = "schema"
+KEY_COLUMN_SETTING = "key.column"
+MAX_SCHEMA_CHARACTERS = 32_767  # This is the length of a string in the older versions of Kafka's protocol.
 MAX_DESCRIBED_PARTITIONS = 2_000
 
 PREFERRED_ELECTION, UNCLEAN_ELECTION = 0, 1
@@ -192,9 +201,12 @@ class AdminApis:
         specs = {}
         for name, topic in topics.items():
             try:
-                specs[name] = _topic_spec(topic, self._config)
+                specs[name] = spec = _topic_spec(topic, self._config)
+                if (text := spec.configs.pop(SCHEMA_SETTING, None)) is not None:
+                    spec.schema = await self._server.actor.run_blocking(_serialized_schema, text)
             except RayQueueError as error:
                 results[name] = _failure(error)
+                specs.pop(name, None)
         try:
             native = rpc.CreateTopicsRequest(list(specs.values()), calls.wait_ms, validate_only)
             results |= await calls.change_topics(rpc.CREATE_TOPICS, native)
@@ -315,6 +327,8 @@ class AdminApis:
                 if len(results) >= MAX_DESCRIBED_RESOURCES:
                     raise ProtocolError(f"A request can describe at most {MAX_DESCRIBED_RESOURCES} resources.")
                 entries = self._settings_of(kind, name)
+                if kind == Resource.TOPIC and (topic := self._loader.state.topics[name]).typed:
+                    entries += await self._server.actor.run_blocking(_schema_settings, topic.schema)
             except RayQueueError as error:
                 results.append({**resource, **_failure(error)})
                 continue
@@ -529,7 +543,38 @@ def _topic_spec(topic: Message, config: BrokerConfig) -> rpc.TopicSpec:
         raise InvalidReplicaAssignment("The assigned partitions must have consecutive numbers that start at 0.")
     configs = {entry["name"]: _value_of(entry, config) for entry in topic["configs"]}
     chosen = [_assignment(one["broker_ids"]) for one in assignments]
-    return rpc.TopicSpec(topic["name"], count, factor, configs, b"", "", uuid.uuid4().bytes, chosen)
+    key_column = configs.pop(KEY_COLUMN_SETTING, "")
+    return rpc.TopicSpec(topic["name"], count, factor, configs, b"", key_column, uuid.uuid4().bytes, chosen)
+
+
+def _serialized_schema(text: str) -> bytes:
+    """Returns the schema for the value of the setting `schema`. This can be slow, so it runs on a thread."""
+    if len(text) > MAX_SCHEMA_CHARACTERS:
+        raise ConfigError(
+            f"The setting {SCHEMA_SETTING!r} has {len(text)} characters, but the limit is {MAX_SCHEMA_CHARACTERS}. "
+            "Create the topic with `rayqueue topic create` instead."
+        )
+    try:
+        with rejecting_invalid_schemas():
+            return serialize_schema(opaque_columns(parse_schema(text)))
+    except SchemaMismatch as error:
+        raise ConfigError(f"The setting {SCHEMA_SETTING!r} is invalid. {error}") from error
+
+
+def _schema_settings(schema: SchemaDefinition) -> list[Message]:
+    """Describes the current schema of a typed topic. This can be slow, so it runs on a thread."""
+    values = {
+        SCHEMA_SETTING: (format_schema(LogSchema(schema).declared.values()), "The columns of the typed topic."),
+        KEY_COLUMN_SETTING: (schema.key_column, "The column that is the record key."),
+    }
+    return [
+        _entry(
+            name, ValueType.STRING, {Source.TOPIC: value.encode()[:MAX_SCHEMA_CHARACTERS].decode(errors="ignore")}, doc
+        )
+        | {"read_only": True}
+        for name, (value, doc) in values.items()
+        if value
+    ]
 
 
 def _assignment(nodes: list[int]) -> rpc.ReplicaAssignment:
@@ -573,6 +618,11 @@ def _changed_settings(
     for entry in entries:
         name, declared = entry["name"], find(entry["name"])
         operation = entry.get("config_operation", Operation.SET)
+        if name in (SCHEMA_SETTING, KEY_COLUMN_SETTING):
+            raise ConfigError(
+                f"The setting {name!r} can be given only when a topic is created. To change a schema, run "
+                "`rayqueue topic alter-schema`."
+            )
         if entry["value"] is None and operation != Operation.DELETE:
             raise ProtocolError(f"The setting {name!r} has no value.")
         if operation == Operation.SET:

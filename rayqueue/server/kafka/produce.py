@@ -15,7 +15,7 @@ import pyarrow as pa
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.format import ipc, small_batches
-from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER
+from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_RESCUED, NO_PRODUCER
 from rayqueue.format.batches import int64_values, serialize_batch
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schema_changes import UNTYPED_VERSION
@@ -38,6 +38,8 @@ from rayqueue.server.replication.partition import NO_EPOCH, Partition
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
 WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
+# Finding the values that do not fit the schema of a lenient topic can take this many times as long as a conversion.
+RESCUE_WORK_FACTOR = 8
 
 
 @dataclass(slots=True)
@@ -49,6 +51,7 @@ class _Append:
     source: KafkaBatch
     response: Message
     connection: ServerConnection
+    rescued_records: int = 0
 
     def fail(self, error: RayQueueError) -> None:
         """Sets and counts the error of the batch. Any thread may call it."""
@@ -135,6 +138,7 @@ class ProduceApi:
                 parsed = _parse(append, data, now_ms)
                 cost = len(data) + WORK_BYTES_PER_ITEM * parsed.item_count
                 batch, message = _convert(append, parsed, len(data))
+                cost *= RESCUE_WORK_FACTOR if append.rescued_records else 1
                 cost = max(cost, len(message), ipc.declared_decompressed_size(message))
                 converted.append((append, batch, message))
             except RayQueueError as error:
@@ -155,6 +159,7 @@ class ProduceApi:
                 if result.error:
                     append.fail(from_code(result.error, result.message))
                     continue
+                append.partition.topic.traffic.records_rescued += append.rescued_records
                 log = append.partition.log
                 append.response["base_offset"] = result.base_offset
                 append.response["log_append_time"] = result.timestamp
@@ -210,6 +215,8 @@ def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) ->
         schema = append.partition.topic.schemas.current
         rows = _to_batch(append, schema, parsed)
         attributes, schema_version = attributes | schema.attributes_of(rows), schema.version
+        if attributes & HAS_RESCUED:
+            append.rescued_records = count - rows.column(schema.names.rescued_error).null_count
         message = serialize_batch(rows, codec)
         crc = ipc.wire_crc_of(message)
         timestamps = int64_values(rows.column(schema.names.timestamp))

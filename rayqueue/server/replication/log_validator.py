@@ -146,7 +146,8 @@ class LogValidator:
             template, rows, codec = ipc.metadata_template(message), message.length, message.codec
             records = _decode(template, message.body, schema, stored)
             if size > config.max_message_bytes:
-                _check_record_sizes(records, config.max_message_bytes)
+                for columns in schema.limited_columns(records):
+                    _check_record_sizes(columns, config.max_message_bytes)
             null_keys = schema.record_keys(records).null_count if config.compacted else 0
             values = int64_values(records.column(schema.names.timestamp))
             low, high = int(values.min()), int(values.max())

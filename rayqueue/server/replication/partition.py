@@ -756,14 +756,8 @@ class Partition:
             # could otherwise receive a record but never the tombstone that deletes it.
             self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
             return
-        for batch in batches:
-            if batch.header.schema_version > self.topic.schemas.latest:
-                # The leader has applied a schema change before this replica. The retry follows the metadata.
-                version = batch.header.schema_version
-                self.fetch_failed(
-                    UnknownSchemaVersion(f"This replica has not learned of schema version {version} yet.")
-                )
-                return
+        if self.topic.schemas.latest and self._waits_for_schema(batches):
+            return
         if batches:
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
@@ -780,6 +774,14 @@ class Partition:
         if self._fetch_failures and (batches or log.end_offset >= part.high_watermark):
             self._fetch_failures, self._fetch_error = 0, ""
         self._adopt_watermarks(log, part)
+
+    def _waits_for_schema(self, batches: list[LogBatch]) -> bool:
+        """Fetches again later if the leader has used a schema version that this replica does not know yet."""
+        version = max((batch.header.schema_version for batch in batches), default=0)
+        if version <= self.topic.schemas.latest:
+            return False
+        self.fetch_failed(UnknownSchemaVersion(f"This replica has not learned of schema version {version} yet."))
+        return True
 
     def _adopt_watermarks(self, log: Log, part: ReplicatePart) -> None:
         if not self._logs_match:

@@ -15,7 +15,6 @@ from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
 from rayqueue.format.checkpoint import CHECKPOINT_FILE, marker_path
-from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import DATA_SUFFIX
 from rayqueue.net import scheduler as net_scheduler
 from rayqueue.net.server import Server
@@ -177,7 +176,7 @@ class Broker:
         replica, directory = self.replicas[index], log_directory(index)
         self.files.frozen = False
         config = TopicConfig.parse({})
-        log = Log.open(self.files, directory, SchemaHistory(), config, marker_path(directory), unclean=False)
+        log = Log.open(self.files, directory, self.checker.schemas, config, marker_path(directory), unclean=False)
         replica.end = log.truncate(end)
         log.close()
         replica.shortened = replica.recovering = True

@@ -26,12 +26,13 @@ import pyarrow as pa
 from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, IndexEntry, parse_valid_entries
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.server.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
 from tests.simulation.framework import Trace
-from tests.simulation.partitions.coordinator import Coordinator
+from tests.simulation.partitions import typed_topic
+from tests.simulation.partitions.coordinator import TOPIC_ID, Coordinator
 
 # A key and a value. The value of a tombstone is None.
 KeyValue = tuple[bytes, bytes | None]
@@ -112,6 +113,7 @@ class Checker:
 
     Attributes:
         produced: The records of each batch that a producer has built, by the body of its Arrow message.
+        schemas: The committed versions of the topic's schema.
         compacted: Whether the topic is compacted.
         counts: The number of acknowledgements, truncations and other events.
     """
@@ -124,6 +126,7 @@ class Checker:
             for index in range(len(self.histories))
         }
         self.produced: dict[bytes, list[KeyValue]] = {}
+        self.schemas = SchemaHistory(coordinator.state.topics_by_id[TOPIC_ID].schema)
         self.compacted = compacted
         self.counts = Counter(dict.fromkeys(("acks", "reads", "truncations", "quarantines"), 0))
         self._coordinator = coordinator
@@ -143,7 +146,7 @@ class Checker:
             if header.attributes & SPARSE_BATCH:
                 replica.records += [history.appended[epoch, offset] for offset in offsets]
                 continue
-            for offset, key_value in zip(offsets, self.produced[bytes(batch.body)], strict=True):
+            for offset, key_value in zip(offsets, self._produced_records(batch), strict=True):
                 sequence = header.base_sequence + offset - header.base_offset
                 record = LogRecord(epoch, header.producer_id, header.producer_epoch, sequence, key_value)
                 if partition.leader is None:
@@ -152,6 +155,16 @@ class Checker:
                     assert is_inherited or is_new, f"{replica} appends {record}, which is not in its leader's log."
                 history.appended[epoch, offset] = record
                 replica.records.append(record)
+
+    def _produced_records(self, batch: LogBatch) -> list[KeyValue]:
+        """Returns the records of a batch, which the leader of a typed topic may have converted."""
+        if (body := bytes(batch.body)) not in self.produced:
+            schema = self.schemas.version(batch.header.schema_version)
+            rows = pa.ipc.read_record_batch(pa.py_buffer(batch.metadata + body), schema.stored(batch.header.attributes))
+            records = typed_topic.key_values(rows, schema)
+            assert records in self.produced.values(), f"No producer has sent the records {records}."
+            self.produced[body] = records
+        return self.produced[body]
 
     def observe(self, partition: ObservedPartition) -> None:
         """Checks a replica after its process has run."""
@@ -225,6 +238,7 @@ class Checker:
                 replica.recovering = False
 
     def _metadata_committed(self, records: Sequence[Record]) -> None:
+        self.schemas.update(self._coordinator.state.topics_by_id[TOPIC_ID].schema)
         for record in records:
             if isinstance(record, ReplicaActorRecord):
                 for index in range(len(self.histories)):
@@ -259,7 +273,7 @@ class Checker:
         records: dict[int, KeyValue] = {}
         offset = log.start_offset
         while (found := log.read(offset, 1 << 20, log.end_offset)) is not None:
-            records.update(decode_records(found.entries, found.data))
+            records.update(decode_records(found.entries, found.data, self.schemas))
             offset = found.next_offset
         expected, actual = {}, {}
         for offset in range(log.start_offset, log.end_offset):
@@ -304,14 +318,18 @@ class Checker:
                 assert self.compacted and is_obsolete, f"A consumer skipped the record at {index}@{offset}."
 
 
-def decode_records(entries: bytes, data: Any) -> dict[int, KeyValue]:
+def decode_records(entries: bytes, data: Any, schemas: SchemaHistory) -> dict[int, KeyValue]:
     """Returns the records of consecutive batches by offset. Raises `CorruptRecord` if a CRC does not match."""
     records: dict[int, KeyValue] = {}
-    batches = decode(pa.py_buffer(data), unpack_entries(entries), UNTYPED_SCHEMA)
+    schema = schemas.version(parse_valid_entries(entries)[0].schema_version)
+    batches = decode(pa.py_buffer(data), unpack_entries(entries), schema)
     for header, batch in zip(map(IndexEntry.header, parse_valid_entries(entries)), batches, strict=True):
         is_sparse = header.attributes & SPARSE_BATCH
         offsets = batch["offset"].to_pylist() if is_sparse else range(header.base_offset, header.last_offset + 1)
-        pairs = zip(batch.column(0).to_pylist(), batch.column(1).to_pylist(), strict=True)
+        if schema.typed:
+            pairs = typed_topic.key_values(batch, schema)
+        else:
+            pairs = list(zip(batch["key"].to_pylist(), batch["value"].to_pylist(), strict=True))
         records.update(zip(offsets, pairs, strict=True))
     return records
 

@@ -23,6 +23,7 @@ from rayqueue.format.batches import encode_batch
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol import replica as rpc
+from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import WALL_CLOCK_START_MS
 from tests.simulation.partitions.checker import Checker, KeyValue, decode_records
 from tests.simulation.partitions.coordinator import TOPIC_ID, Coordinator
@@ -105,6 +106,7 @@ class Producer(Client):
         self.busy = False
         self._producer_id = producer_id
         self._epoch = self._sequence = self._values = 0
+        self._schema = self._checker.schemas.current
 
     async def run(self) -> None:
         """Sends random records. A new producer sends its first batch alone, as the real client does."""
@@ -149,17 +151,24 @@ class Producer(Client):
         """Encodes the producer's next batch."""
         count, now_ms = len(records), WALL_CLOCK_START_MS + self._scheduler.now_us // 1000
         times = pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, pa.py_buffer(now_ms.to_bytes(8, "little") * count)])
-        columns = [*(binary_array(column) for column in zip(*records, strict=True)), nulls(count, HEADERS_TYPE), times]
+        if self._schema.typed:
+            if self._random.random() < 0.2:  # A producer learns of a change late, but can be ahead of the leader.
+                self._schema = self._checker.schemas.current
+            rows = typed_topic.encode(records, times, self._schema, with_headers=self._random.random() < 0.1)
+        else:
+            columns = [binary_array(column) for column in zip(*records, strict=True)]
+            rows = pa.RecordBatch.from_arrays([*columns, nulls(count, HEADERS_TYPE), times], schema=DEFAULT_SCHEMA)
         codec = "lz4" if self._random.random() < 0.1 else "none"  # Compressed batches are validated on the read pool.
-        message = encode_batch(pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA), codec)
+        message = encode_batch(rows, codec)
         body = message.body.to_pybytes()
         self._checker.produced[body] = records
         is_idempotent = self._producer_id != NO_PRODUCER
         identity = (self._producer_id, self._epoch, self._sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
         self._sequence += count
         crc = ipc.wire_crc(message, ipc.crc_of(body))
+        attributes = COMPRESSION_CODES[codec] | self._schema.attributes_of(rows)
         description = rpc.ProduceBatch(
-            TOPIC_ID, self.index, -1, *identity, count, now_ms, now_ms, COMPRESSION_CODES[codec], crc
+            TOPIC_ID, self.index, -1, *identity, count, now_ms, now_ms, attributes, crc, self._schema.version
         )
         return Batch(records, message.header + body, description)
 
@@ -264,7 +273,7 @@ class Consumer(Client):
         self.offset = max(part.log_start, min(self.offset, part.high_watermark))
 
     def _consume(self, part: rpc.FetchPart, data: Any) -> None:
-        records = decode_records(part.entries, data)
+        records = decode_records(part.entries, data, self._checker.schemas)
         end = parse_valid_entries(part.entries)[-1].last_offset + 1
         assert end > self.offset, f"{self.name} went back from offset {self.offset} to {end}."
         self._checker.consumed(self.index, self.offset, end, records)

@@ -12,11 +12,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayqueue.actors.partition_replica import ShutdownState
+from rayqueue.format.batch_header import BatchLayout
 from rayqueue.format.ipc import LogBatch
 from rayqueue.protocol.replica import Divergence, ReplicatePart
 from rayqueue.server.coordination import partitions
 from rayqueue.server.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
 from rayqueue.server.replication.isr import FollowerState, IsrTracker
+from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcher
 from rayqueue.server.replication.replica_manager import ReplicaManager
@@ -188,4 +190,24 @@ MUTANTS: Mutants = {
     "logs not compared": (partitions, "elect_by_log_end", elect_first_to_return),
     "replica without a log leads": (partitions, "on_restart_without_log", partitions.on_clean_restart),
     "suspect replica stays eligible": (partitions, "mark_suspect", keep_suspect_eligible),
+}
+
+
+# Schema changes
+
+_convert = LogValidator._convert
+
+
+def follow_without_the_schema(self: Partition, batches: list[LogBatch]) -> bool:
+    return False
+
+
+def relabel_without_converting(self: LogValidator, batch: Any, records: Any, codec: str, target: BatchLayout) -> Any:
+    old, new = (self._schemas.stored(layout) for layout in (batch.layout, target))
+    return replace(batch, layout=target) if old.types == new.types else _convert(self, batch, records, codec, target)
+
+
+TYPED_MUTANTS: Mutants = {
+    "follower does not wait for the schema": (Partition, "_waits_for_schema", follow_without_the_schema),
+    "old batch labelled with the new version": (LogValidator, "_convert", relabel_without_converting),
 }

@@ -9,11 +9,16 @@ The checker verifies the invariants during all phases.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from random import Random
 
 from rayqueue.format.batch_header import NO_PRODUCER
+from rayqueue.protocol.controller import AlterSchemaRequest
 from tests.simulation.framework import Nemesis, Result, problem_of
+from tests.simulation.partitions import typed_topic
+from tests.simulation.partitions.broker import TOPIC
+from tests.simulation.partitions.coordinator import TOPIC_ID
 from tests.simulation.partitions.faults import KINDS, Faults
 from tests.simulation.partitions.world import World
 
@@ -38,14 +43,15 @@ class Simulation:
         seed: Determines everything that happens.
         trace: Whether to keep a trace. It does not change the run.
         kinds: The kinds of faults. By default, the seed selects some.
+        typed: Whether the topic is typed. Its schema then changes all the time during the first phase.
     """
 
-    def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = ()) -> None:
+    def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = (), typed: bool = False) -> None:
         self.seed = seed
         random = Random(seed)
         settings = _random_settings(random)
         kinds = kinds or ["kill", *random.sample(KINDS, KINDS_PER_RUN)][random.random() < 0.8 :]
-        self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace)
+        self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace, typed)
         world.trace.add("settings", f"{settings}, faults {kinds}")
         faults = Faults(world)
         self.nemesis = Nemesis(
@@ -57,7 +63,7 @@ class Simulation:
         with self.world as world:
             problem = problem_of(world.trace, self._check_safety, self._check_availability, self._check_liveness)
         return Result(
-            simulation="partitions",
+            simulation="typed-partitions" if world.checker.schemas.definition.typed else "partitions",
             seed=self.seed,
             problem=problem,
             counts={**world.checker.counts, "epochs": sum(one.leader_epoch for one in world.coordinator.partitions)},
@@ -76,11 +82,23 @@ class Simulation:
             world.loop.spawn(producer.run())
         for index in range(PARTITIONS):
             world.loop.spawn(world.new_consumer(index).run())
+        if world.checker.schemas.definition.typed:
+            world.loop.spawn(self._change_schemas())
         self.nemesis.start()
         # Some combinations of faults allow almost no progress, or have no effect.
         world.run_until(
             lambda: len(self.nemesis.in_effect) >= MIN_FAULTS and world.checker.counts["acks"] >= MIN_ACKS, 12.0
         )
+
+    async def _change_schemas(self) -> None:
+        world = self.world
+        while not any(producer.idle for producer in world.producers):
+            await asyncio.sleep(world.random.random())
+            schema = world.checker.schemas.current
+            world.checker.counts["schema versions"] = schema.version
+            change = typed_topic.random_change(schema, world.random)
+            world.trace.add("admin", f"change version {schema.version} of the schema with {type(change).__name__}")
+            world.coordinator.call(AlterSchemaRequest(TOPIC, TOPIC_ID, schema.version, (change,), 0))
 
     def _check_availability(self) -> None:
         world, random = self.world, self.world.random

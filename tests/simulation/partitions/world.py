@@ -13,11 +13,13 @@ from unittest.mock import patch
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
+from rayqueue.format.schemas import serialize_schema
 from rayqueue.protocol.controller import CreateTopicsRequest, TopicSpec
 from rayqueue.server.coordination.controller import FormatCluster
 from rayqueue.server.replication import replica_manager
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.simulation.framework import Scheduler, Trace
+from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import TOPIC, Broker, broker_registration, log_directory
 from tests.simulation.partitions.checker import Checker, ObservedPartition
 from tests.simulation.partitions.clients import Client, Consumer, Producer
@@ -53,13 +55,20 @@ class World:
         partitions: The number of partitions. Each has three replicas, and `min.insync.replicas` is 2.
         brokers: The number of brokers.
         trace: Whether to keep a trace.
+        typed: Whether the topic is typed.
 
     Attributes:
         loop: The event loop of the clients.
     """
 
     def __init__(
-        self, random: Random, settings: Mapping[str, object], partitions: int, brokers: int, trace: bool = False
+        self,
+        random: Random,
+        settings: Mapping[str, object],
+        partitions: int,
+        brokers: int,
+        trace: bool = False,
+        typed: bool = False,
     ) -> None:
         self.random = random
         self.scheduler = Scheduler(random)
@@ -69,7 +78,8 @@ class World:
         self.config = TopicConfig.parse(settings)
         self.coordinator = Coordinator(self.network, self.trace, BROKER_CONFIG)
         settings = {"min.insync.replicas": 2, "message.timestamp.after.max.ms": UNLIMITED, **settings}
-        spec = TopicSpec(TOPIC, partitions, REPLICATION_FACTOR, {k: str(v) for k, v in settings.items()}, b"", "")
+        schema = serialize_schema(typed_topic.FIRST_COLUMNS) if typed else b""
+        spec = TopicSpec(TOPIC, partitions, REPLICATION_FACTOR, {k: str(v) for k, v in settings.items()}, schema, "")
         broker_ids = range(1, brokers + 1)
         registrations = [broker_registration(broker_id, f"{broker_id}.0") for broker_id in broker_ids]
         self.coordinator.bootstrap([FormatCluster("simulated"), *registrations, CreateTopicsRequest([spec])])

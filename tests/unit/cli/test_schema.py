@@ -6,8 +6,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rayqueue.client.values.schema_text import parse_schema, parse_type, read_schema_file
+from rayqueue.client.values.schema_text import read_schema_file
 from rayqueue.errors import ConfigError
+from rayqueue.format.type_text import parse_schema, parse_type
 
 
 def test_columns_with_simple_types():

@@ -18,6 +18,7 @@ from rayqueue.client.producer.partitioner import partitions_of_keys
 from rayqueue.client.values.decoding import to_storage
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RecordTooLarge
+from rayqueue.format import json_columns
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import TIMESTAMP_TYPE
@@ -349,3 +350,110 @@ assert "pandas" not in sys.modules
     subprocess.run(
         [sys.executable, "-c", program, tmp_path / "batch"], input=topic.definition.first_columns, check=True
     )
+
+
+# JSON columns
+
+JSON_VALUES = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text("a:é\n", max_size=3),
+    lambda children: st.lists(children, max_size=3) | st.dictionaries(st.sampled_from("abxy"), children, max_size=3),
+    max_leaves=8,
+)
+
+
+@given(JSON_VALUES)
+def test_json_column_takes_any_value(value):
+    topic, row = Topic({"x": pa.json_(), "y": pa.list_(pa.json_())}), {"x": value, "y": [value]}
+    (text,) = topic.consume(topic.produce([json.dumps(row).encode()]))[1]
+    assert json.loads(text) == row
+
+
+def test_json_column_keeps_every_digit():
+    topic = Topic({"x": pa.json_(), "km": pa.float64()})
+    text = b'{"x":[0.1000000000000000000001,1.10,123456789012345678901234567890],"km":0.5}'
+    assert topic.consume(topic.produce([text]))[1] == [text]
+
+
+@pytest.mark.parametrize("stored", ['1,"admin":true', "", "{", '"\x01"', '"\\x"', "01", "[" * 100_000, '{\n"a": 1\n}'])
+def test_stored_text_cannot_break_the_json_of_its_record(stored):
+    topic = Topic({"x": pa.json_()})
+    (text,) = topic.consume(topic.batch([pa.array([stored])]))[1]
+    assert b"\n" not in text and json.loads(text) == {"x": {"a": 1} if "\n" in stored else stored}
+
+
+# Lenient topics
+
+NESTED = [
+    pa.field("n", pa.int8(), nullable=False),
+    ("p", POINT),
+    ("ps", pa.list_(POINT)),
+    ("m", pa.map_(pa.int8(), POINT)),
+]
+
+
+@pytest.mark.parametrize(
+    ("value", "kept", "field"),
+    [
+        ({"n": 1, "new": 2}, {"n": 1}, "new"),
+        ({"n": 300, "p": {"a": 1}}, {"p": {"a": 1, "b": None}}, "n"),
+        ({"p": {"a": 1}}, {"p": {"a": 1, "b": None}}, "n"),
+        ({"n": 1, "p": {"a": 1, "b": 2}}, {"n": 1, "p": {"a": 1, "b": None}}, "p.b"),
+        ({"n": 1, "p": {"a": 1, "c": 2}}, {"n": 1, "p": {"a": 1, "b": None}}, "p.c"),
+        ({"n": 1, "p": {"b": "x"}}, {"n": 1}, "p.a"),
+        ({"n": 1, "p": 5}, {"n": 1}, "p"),
+        ({"n": 1, "ps": [{"a": 1, "c": 2}, None]}, {"n": 1, "ps": [{"a": 1, "b": None}, None]}, "ps.c"),
+        ({"n": 1, "ps": [{"a": 1}, 7]}, {"n": 1}, "ps"),
+        ({"n": 1, "m": {"1": {"a": 1, "c": 2}}}, {"n": 1, "m": [(1, {"a": 1, "b": None})]}, "m.c"),
+        ({"n": 1, "m": {"one": {"a": 1}}}, {"n": 1}, "m"),
+    ],
+)
+def test_rescued_record_keeps_the_fields_that_fit(value, kept, field):
+    topic, text = Topic(NESTED), json.dumps(value).encode()
+    before, rescued, after = topic.produce([b'{"n":1}', text, b'{"n":2}'], schema_validation="lenient").to_pylist()
+    assert {name: rescued[name] for name in ("n", "p", "ps", "m") if rescued[name] is not None} == kept
+    assert rescued["rescued_value"] == text and rescued["rescued_error"].startswith(f"Field {field!r}:")
+    assert (before["n"], after["n"], before["rescued_error"], after["rescued_error"]) == (1, 2, None, None)
+
+
+def test_reason_is_the_same_for_different_values():
+    batch = Topic(RIDES).produce([b'{"km":"a"}', b'{"km":[1]}', b"{", b"nothing"], schema_validation="lenient")
+    first, second, third, fourth = batch["rescued_error"].to_pylist()
+    assert first == second != third == fourth
+
+
+ANY_RECORD = st.tuples(
+    st.none() | st.sampled_from([b"", b"a", b"\xff", (1).to_bytes(8, "big")]),
+    st.none()
+    | st.binary(max_size=3)
+    | st.sampled_from([b'{"a":1,"a":1}', b'{"b":1e999999999999999999999}', b"[" * 2000, b'{"a":1}', b'{"a":"a"}'])
+    | JSON_VALUES.map(lambda value: json.dumps(value).encode()),
+)
+ANY_TYPE = st.sampled_from([pa.json_(), POINT, pa.list_(POINT), *(column.type for column in SUPPORTED.values())])
+
+
+@given(st.lists(ANY_RECORD, min_size=1, max_size=5), ANY_TYPE, st.sampled_from([pa.int8(), pa.string()]), st.booleans())
+def test_lenient_topic_rescues_exactly_what_a_strict_one_rejects(records, kind, key_type, has_key_column):
+    topic = Topic(
+        [("a", key_type), pa.field("b", kind, pa.types.is_null(kind)), ("x", kind)], "a" if has_key_column else ""
+    )
+    batch = topic.produce([value for _, value in records], [key for key, _ in records], schema_validation="lenient")
+    for row, (record, received) in enumerate(zip(records, zip(*topic.consume(batch), strict=True), strict=True)):
+        key, value = record
+        is_rescued = "rescued_error" in batch.schema.names and batch["rescued_error"][row].is_valid
+        if is_rescued:
+            topic.rejected([value], [key])
+            assert received[1] == value and key in (None, received[0])
+        else:
+            assert [received] == list(zip(*topic.consume(topic.produce([value], [key])), strict=True))
+
+
+def test_work_for_a_batch_of_invalid_values_is_limited(monkeypatch):
+    monkeypatch.setattr(json_columns, "_MAX_SINGLE_CHECKS", 40)
+    values = [b'{"km":"far"}'] * 100
+    batch = Topic(RIDES).produce(values, schema_validation="lenient")
+    assert batch["rescued_value"].to_pylist() == values
+    assert sorted(batch["rescued_error"].value_counts().field("counts").to_pylist()) == [40, 60]
