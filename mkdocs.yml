@@ -70,6 +70,7 @@ nav:
       - guides/consumer-groups.md
       - guides/asyncio.md
       - guides/typed-topics.md
+      - guides/schema-evolution.md
       - guides/kafka-clients.md
       - guides/ml-data.md
       - guides/ray-data.md
