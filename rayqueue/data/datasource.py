@@ -280,7 +280,7 @@ def measure_range(
 
     queries = [PartitionQuery(offsets.topic, partition, (start, end)) for partition, start, end in slices]
     intervals = []
-    total_bytes, total_records = dict.fromkeys(layout.message_columns, 0.0), 0
+    total_bytes, total_records = dict.fromkeys(layout.stored_columns, 0.0), 0
     for requested, result in zip(slices, client.query_leaders(MEASURE, queries, build_request), strict=True):
         check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
         if records := result.records[-1]:

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import chain, repeat
+from itertools import chain, compress, count, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from rayqueue.format.batch_header import (
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
+    OPTIONAL_COLUMNS,
     SPARSE_BATCH,
     IndexEntry,
     count_valid_entries,
@@ -139,7 +140,7 @@ class CompletedFetch:
         layout: TopicLayout,
         partition: int,
         max_bytes: int,
-        columns: tuple[str, ...],
+        columns: tuple[str, ...] | None,
         deserializers: Deserializers | None,
     ) -> DecodedBatches:
         """Decodes the batch that contains `offset`, and the following ones up to about `max_bytes`.
@@ -151,7 +152,8 @@ class CompletedFetch:
             layout: The topic's columns. It must know the schema version of the batch that contains `offset`.
             partition: The partition number.
             max_bytes: The stored size at which to stop.
-            columns: The columns to read from the log, by their names in `layout`.
+            columns: The columns to read from the log, by their names in `layout`. None selects the user's columns
+                and the system columns that the batches have.
             deserializers: The deserializers if the caller wants messages, or None if it wants Arrow data.
 
         Raises:
@@ -211,7 +213,9 @@ class CompletedFetch:
         return True
 
     def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
-        layout = decoded.layout
+        layout, columns = decoded.layout, decoded.columns
+        if columns is None:
+            columns = tuple(layout.schema.stored(self._fields[first].attributes & OPTIONAL_COLUMNS).names)
         origin, entries = self._fields[0].position, unpack_entries(self._entries)
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
@@ -220,9 +224,7 @@ class CompletedFetch:
                 # An idle application still holds its last message, which must not keep a deleted segment on the disk.
                 size = self._fields[stop].position - self._fields[start].position if stop < len(entries) else None
                 data = _copy(memoryview(data)[:size])
-            return read_batches(
-                data, entries[start:stop], layout.schemas, layout.schema, decoded.columns, check_crc=False
-            )
+            return read_batches(data, entries[start:stop], layout.schemas, layout.schema, columns, check_crc=False)
 
         # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
         for index in reversed(range(first, end)):
@@ -281,7 +283,7 @@ class DecodedBatches:
         layout: TopicLayout,
         partition: int,
         first_entry: IndexEntry,
-        columns: tuple[str, ...],
+        columns: tuple[str, ...] | None,
         deserializers: Deserializers | None,
     ) -> None:
         self.layout = layout
@@ -326,19 +328,11 @@ class DecodedBatches:
 
     @cached_property
     def rescued_values(self) -> list[bytes | None]:
-        return (
-            self._column(self.layout.metadata_columns.rescued_value)
-            if self.layout.typed
-            else [None] * len(self.offsets)
-        )
+        return self._column(self.layout.metadata_columns.rescued_value)
 
     @cached_property
     def rescued_errors(self) -> list[str | None]:
-        return (
-            self._column(self.layout.metadata_columns.rescued_error)
-            if self.layout.typed
-            else [None] * len(self.offsets)
-        )
+        return self._column(self.layout.metadata_columns.rescued_error)
 
     @cached_property
     def timestamps(self) -> Sequence[int]:
@@ -357,7 +351,9 @@ class DecodedBatches:
             stored = chain.from_iterable(
                 key_bytes(batch.column(layout.key_column)).to_pylist() for batch in self.batches
             )
-            keys = [key if raw == own else raw for key, raw, own in zip(keys, self.raw_keys, stored, strict=True)]
+            keys = [
+                key if raw in (None, own) else raw for key, raw, own in zip(keys, self.raw_keys, stored, strict=True)
+            ]
         return keys
 
     @cached_property
@@ -366,7 +362,7 @@ class DecodedBatches:
         if not self.layout.typed:
             return self._deserialized(self.raw_values, "value")
         rows = self._rows()
-        for row in np.flatnonzero(np.concatenate(list(map(self.layout.schema.tombstones, self.batches)))).tolist():
+        for row in compress(count(), self._column(self.layout.metadata_columns.tombstone)):
             rows[row] = None
         return rows
 
@@ -388,6 +384,9 @@ class DecodedBatches:
         return f"{self.layout.topic}-{self.partition}"
 
     def _column(self, name: str) -> list[Any]:
+        """Returns the values of a column. They are None if the batches lack it, which an optional column can."""
+        if not self.batches or self.batches[0].schema.get_field_index(name) < 0:
+            return [None] * len(self.offsets)
         values: list[Any] = []
         for batch in self.batches:
             column = batch.column(name)

@@ -836,7 +836,7 @@ class Fetcher:
                 self._scheduler.call_soon(self._metadata.request_update)
                 continue
             try:
-                stored = layout.project(columns).stored if as_table else layout.message_columns
+                stored = layout.project(columns).stored if as_table else None
             except SchemaMismatch:
                 self._scheduler.call_soon(self._metadata.request_update)  # The column may have just been added.
                 raise

@@ -66,7 +66,7 @@ class TopicLayout:
         key_column: The key column of a typed topic, or "".
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
         metadata_columns: The names of the metadata columns, which differ from the columns of a typed topic.
-        message_columns: The stored columns from which messages are built.
+        stored_columns: All columns that the log can store for the topic.
 
     Raises:
         UnknownSchemaVersion: The metadata does not have `schema_version`.
@@ -81,7 +81,7 @@ class TopicLayout:
         self.key_column = self.schema.key_column
         self.value_columns = list(self.schema.declared if self.typed else _UNTYPED_COLUMNS)
         self.metadata_columns = self.schema.names
-        self.message_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
+        self.stored_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
         self._selections: dict[tuple[str, ...] | None, Selection] = {}
         self._allow_pickle = allow_pickle
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
@@ -141,7 +141,7 @@ class TopicLayout:
         sources = tuple(former_names.get(name) or name for name in columns)
         fields = select_fields(available, sources, f"Topic {self.topic!r}")
         schema = pa.schema([field.with_name(name) for field, name in zip(fields, columns, strict=True)])
-        return Selection(schema, sources, tuple(name for name in self.message_columns if name in sources))
+        return Selection(schema, sources, tuple(name for name in self.stored_columns if name in sources))
 
 
 def untyped_table_schema(columns: Sequence[str] | None) -> pa.Schema:

@@ -369,7 +369,7 @@ def test_decoding_stops_before_a_corrupt_batch_and_at_a_new_leader_epoch(size: i
     layout = TopicLayout(TopicInfo("t", b"id", UNTYPED, {}, []))
 
     def offsets(fetch: CompletedFetch, offset: int) -> list[int]:
-        decoded = fetch.decode(offset, layout, 0, 1 << 30, layout.message_columns, Deserializers(None, None))
+        decoded = fetch.decode(offset, layout, 0, 1 << 30, None, Deserializers(None, None))
         return [message.offset for message in decoded.messages(0, len(decoded.offsets))]
 
     fetch = CompletedFetch(*stored(range(0, 12, 3), corrupt_at=6, size=size), 0, True)

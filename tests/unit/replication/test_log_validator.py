@@ -123,7 +123,7 @@ def consume(entry: bytes, data: bytes, schema: pa.Schema) -> pa.RecordBatch:
     for name in schema.names:
         assert decode((name,)).batches[0].column(0).equals(rows.column(name))
     if schema == DEFAULT_SCHEMA:
-        messages = list(decode(layout.message_columns, Deserializers(None, None)).messages(0, rows.num_rows))
+        messages = list(decode(None, Deserializers(None, None)).messages(0, rows.num_rows))
         expected = zip(values["key"], values["value"], [pairs or [] for pairs in values["headers"]], strict=True)
         assert [(message.key, message.value, message.headers) for message in messages] == list(expected)
     return rows
