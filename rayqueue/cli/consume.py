@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -121,7 +121,11 @@ def consume(
     """Print the records of one or more topics.
 
     The command reads from the start of each topic and then waits for new records until you press Ctrl-C. It prints the
-    value of each record on its own line. The value of a typed topic is a JSON object of its columns.
+    value of each record on its own line. The value of a typed topic is a JSON object of its columns, or the
+    original bytes of a rescued record. --json and Parquet also keep keys, headers and tombstones.
+
+    A Parquet file has one schema. If the topic's schema changes, the export continues in a further file, such as
+    flights.2.parquet.
 
     Examples:
 
@@ -144,9 +148,10 @@ def consume(
         )
     settings = connection.settings()
 
-    from rayqueue.cli.formatting import compile_format, format_json
+    from rayqueue.cli.formatting import compile_format
+    from rayqueue.cli.record_consumer import RecordConsumer
+    from rayqueue.client.values.printed_records import format_json
     from rayqueue.config.clients import AdminConfig
-    from rayqueue.consumer import Consumer
     from rayqueue.data.connection import MetadataClient
 
     consumer_settings = {
@@ -160,18 +165,18 @@ def consume(
         consumer_settings |= {"group.id": group, "enable.auto.commit": not commit_on_close}
 
     with ExitStack() as stack:
-        consumer = stack.enter_context(Consumer(consumer_settings))
+        consumer = stack.enter_context(RecordConsumer(consumer_settings))
         consumer.subscribe(list(dict.fromkeys(topics)))
         available = None if group is not None else _seek(consumer, partitions, position)
 
         # The file is opened only now, so that a mistyped topic does not create or truncate it.
-        client = stack.enter_context(closing(MetadataClient(AdminConfig.parse(settings))))
         writer: LineWriter | ParquetWriter
         if output_format == "parquet":
-            writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
+            with closing(MetadataClient(AdminConfig.parse(settings))) as client:
+                writer = ParquetWriter(output_file, force, _table_schema(client, topics[0]))
         else:
             formatter = format_json if output_format == "json" else formatter or compile_format(r"%v\n")
-            writer = LineWriter(output_file, mode, formatter, partial(_key_column, client), group is not None)
+            writer = LineWriter(output_file, mode, formatter, group is not None)
 
         if available == 0 and not exit_at_end and count != 0 and sys.stderr.isatty():
             output.info("Waiting for records. Press Ctrl-C to exit.")
@@ -181,7 +186,8 @@ def consume(
         if group is not None and written:
             consumer.commit()  # Unlike the commit on close, this one reports a failure.
     if output_file is not None:
-        output.info(f"Wrote {output.count_text(written, 'record')} to {output_file}.")
+        paths = writer.paths if isinstance(writer, ParquetWriter) else [output_file]
+        output.info(f"Wrote {output.count_text(written, 'record')} to {', '.join(map(str, paths))}.")
 
 
 def _choose_format(requested: str | None, as_json: bool, path: Path | None, formatter: Formatter | None) -> str:
@@ -233,14 +239,10 @@ def _fsync(path: Path) -> None:
 
 def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
-    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, TopicLayout
+    from rayqueue.client.values.record_layout import RecordLayout
+    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA
 
-    return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else TopicLayout(client.topic(topic)).table_schema
-
-
-def _key_column(client: MetadataClient, topic: str) -> str | None:
-    info = client.topic(topic)
-    return info.key_column if info.typed else None
+    return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else RecordLayout(client.topic(topic)).table_schema
 
 
 def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -> int:
@@ -334,27 +336,23 @@ def _next_offsets(table: pa.Table) -> dict[TopicPartition, int]:
 class LineWriter:
     """Writes formatted records to a file or to standard output."""
 
-    def __init__(
-        self, path: Path | None, mode: str, formatter: Formatter, key_column: Callable[[str], str | None], sync: bool
-    ) -> None:
+    def __init__(self, path: Path | None, mode: str, formatter: Formatter, sync: bool) -> None:
         """Open the output.
 
         Args:
             path: The file, or `None` for standard output.
             mode: The mode in which to open the file.
             formatter: Formats one record.
-            key_column: Returns the key column of a topic. See `table_records`.
             sync: Whether to fsync a regular file after each write, because its records are committed afterwards.
         """
         self._sync = sync and path is not None and not _is_stream(path)
         self._formatter = formatter
-        self._key_column = key_column
         if path is not None and mode == "ab":
             self._check_last_line(path)
         self._file = None if path is None else path.open(mode, buffering=0)
 
     def _check_last_line(self, path: Path) -> None:
-        from rayqueue.cli.formatting import Record
+        from rayqueue.client.values.printed_records import Record
 
         writes_lines = self._formatter(Record("", 0, 0, 0, None, None, None)).endswith(b"\n")
         if writes_lines and path.is_file() and path.stat().st_size:
@@ -365,9 +363,9 @@ class LineWriter:
 
     def write(self, table: pa.Table) -> None:
         """Write the records of a table and flush them."""
-        from rayqueue.cli.formatting import table_records
+        from rayqueue.client.values.printed_records import table_records
 
-        data = b"".join(map(self._formatter, table_records(table, self._key_column)))
+        data = b"".join(map(self._formatter, table_records(table)))
         if self._file is None:
             output.binary_stdout().write(data)
             output.binary_stdout().flush()
@@ -397,61 +395,106 @@ class LineWriter:
 
 
 class ParquetWriter:
-    """Writes records as Parquet. A file is written under a temporary name and renamed when it is complete."""
+    """Writes records as Parquet, with one file for each schema that a topic has during the export."""
 
     def __init__(self, path: Path | None, overwrite: bool, empty_schema: pa.Schema) -> None:
         """Prepare the output.
 
         Args:
-            path: The file, or `None` for standard output.
-            overwrite: Whether to replace an existing file.
+            path: The first file, or `None` for standard output.
+            overwrite: Whether to replace the first file if it exists. Further files get names that are not in use.
             empty_schema: The schema of the file if there are no records.
         """
-        self._empty_schema = empty_schema
-        self._closed = False
         self._path = path
         self._overwrite = overwrite
-        self._writer: Any = None
-        self._temporary: Path | None = None
-        if path is not None and not _is_stream(path):
-            self._temporary = path.with_name(f"{path.name}.{os.getpid()}.partial")
+        self._empty_schema = empty_schema
+        self._files: list[ParquetFile] = []
+        self._topics: set[str] = set()
+
+    @property
+    def paths(self) -> list[Path | None]:
+        """The files that have been written."""
+        return [file.path for file in self._files]
 
     def write(self, table: pa.Table) -> None:
         """Write the records of a table."""
-        import pyarrow.parquet as pq
+        topics = set(table.column(0).unique().to_pylist())
+        file = next((file for file in self._files if file.schema.equals(table.schema)), None)
+        if file is None:
+            if self._files and not topics & self._topics:
+                raise SchemaMismatch("The topics have different columns. Write a separate Parquet file for each topic.")
+            file = self._open(table.schema)
+        self._topics |= topics
+        file.write(table)
 
-        if self._writer is None:
-            target: IO[bytes] | Path = self._temporary or self._path or output.binary_stdout()
-            self._writer = pq.ParquetWriter(target, table.schema)
-        if not table.schema.equals(self._writer.schema):
-            raise SchemaMismatch("The topics have different columns. Write a separate Parquet file for each topic.")
-        self._writer.write_table(table)
+    def _open(self, schema: pa.Schema) -> ParquetFile:
+        path = self._path
+        if self._files:
+            if path is None or _is_stream(path):
+                raise SchemaMismatch(
+                    "The topic's schema has changed, and a Parquet stream cannot change its columns. The output is "
+                    "complete up to the change. Pass --output-file to continue in a further file after a change."
+                )
+            names = (path.with_stem(f"{path.stem}.{number}") for number in itertools.count(2))
+            path = next(name for name in names if not name.exists() and name not in self.paths)
+            output.info(f"The topic's schema has changed. The export continues in {path}.")
+        self._files.append(ParquetFile(path, self._overwrite and not self._files, schema))
+        return self._files[-1]
 
     def close(self, interrupted: bool = False) -> None:
-        """Complete the file and move it to its final name. An interrupted export does not replace earlier data."""
-        import pyarrow as pa
+        """Complete the files and move them to their final names."""
+        if not self._files:
+            self._open(self._empty_schema)
+        for file in self._files:
+            file.close(interrupted)
 
+    def abort(self) -> None:
+        """Delete the incomplete files."""
+        with ExitStack() as stack:
+            for file in self._files:
+                stack.callback(file.abort)
+
+
+class ParquetFile:
+    """One Parquet file or stream. A file is written under a temporary name and renamed when it is complete."""
+
+    def __init__(self, path: Path | None, overwrite: bool, schema: pa.Schema) -> None:
+        import pyarrow.parquet as pq
+
+        self.path = path
+        self.schema = schema
+        self._overwrite = overwrite
+        self._closed = False
+        self._temporary: Path | None = None
+        if path is not None and not _is_stream(path):
+            self._temporary = path.with_name(f"{path.name}.{os.getpid()}.partial")
+        target: IO[bytes] | Path = self._temporary or path or output.binary_stdout()
+        self._writer = pq.ParquetWriter(target, schema)
+
+    def write(self, table: pa.Table) -> None:
+        """Write the records of a table."""
+        self._writer.write_table(table)
+
+    def close(self, interrupted: bool) -> None:
+        """Complete the file and move it to its final name. An interrupted export does not replace earlier data."""
         if self._closed:
             return
-        if self._writer is None:
-            self.write(pa.Table.from_batches([], self._empty_schema))
         self._writer.close()
-        if self._path is not None and self._temporary is not None:
-            if self._path.exists() and not self._overwrite:
-                raise RayQueueError(f"Another process has created {self._path}. The file was not overwritten.")
+        if self.path is not None and self._temporary is not None:
+            if self.path.exists() and not self._overwrite:
+                raise RayQueueError(f"Another process has created {self.path}. The file was not overwritten.")
             _fsync(self._temporary)
-            if interrupted and self._path.exists() and self._path.stat().st_size:
-                output.info(f"{self._path} was not replaced. The records read so far are in {self._temporary}.")
+            if interrupted and self.path.exists() and self.path.stat().st_size:
+                output.info(f"{self.path} was not replaced. The records read so far are in {self._temporary}.")
             else:
-                self._temporary.replace(self._path)
-            _fsync(self._path.parent)
+                self._temporary.replace(self.path)
+            _fsync(self.path.parent)
         self._closed = True
 
     def abort(self) -> None:
         """Delete the incomplete file."""
         try:
-            if self._writer is not None:
-                self._writer.close()
+            self._writer.close()
         finally:
             if self._temporary is not None:
                 self._temporary.unlink(missing_ok=True)

@@ -1,103 +1,149 @@
-"""Conversion of JSON lines to the columns of a typed topic. `format.json_columns` defines the form of the values."""
+"""Parsing of JSON input: records as `topic consume --json` prints them, and samples for `--infer-schema`."""
 
 from __future__ import annotations
 
-import math
-import re
+import base64
+from collections.abc import Collection
 from decimal import Decimal
-from typing import Any
+from typing import IO, Any
 
-import pyarrow as pa
+import msgspec
 
-from rayqueue.client.values.decoding import to_declared
-from rayqueue.errors import SchemaMismatch
-from rayqueue.format.column_types import ColumnType, validity
-from rayqueue.format.json_columns import InvalidJson, JsonRows
-from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS, TIMESTAMP_TYPE, metadata_column
+from rayqueue.cli import output
+from rayqueue.client.values.json_records import InputRecord
+from rayqueue.errors import SerializationError
 
-# Fields of a record as printed by `topic consume --json`.
-_METADATA_FIELDS = frozenset({"topic", "partition", "offset", "key", "headers"})
-_RECORD_FIELDS = _METADATA_FIELDS | {"value", "timestamp"}
-
-_BELOW_MILLISECONDS = re.compile(r"(?<=[.,]\d{3})\d+")
+# Only this much input is used to infer a schema.
+MAX_SAMPLES = 100_000
+MAX_SAMPLE_BYTES = 32 << 20
 
 
-def parse_rows(chunk: bytes, schema: pa.Schema, first_line: int, key_column: str = "") -> pa.Table:
-    """Convert JSON lines to a table with the topic's columns, plus `timestamp` if the lines have one.
+class _PrintedRecord(msgspec.Struct, forbid_unknown_fields=True):
+    """A line of JSON input. The last three fields are ignored. An empty `Raw` means that the field is absent."""
 
-    A line is either an object of columns or a record as printed by `topic consume --json`. The topic, partition and
-    offset of such a record are ignored. A missing column is null.
+    value: msgspec.Raw = msgspec.Raw()
+    key: msgspec.Raw = msgspec.Raw()
+    headers: list[tuple[str, msgspec.Raw]] | dict[str, msgspec.Raw] | None = None
+    partition: int | None = None
+    timestamp: Any = None
+    rescued_value: msgspec.Raw = msgspec.Raw()
+    rescued_error: str | None = None
+    topic: Any = None
+    offset: Any = None
+    schema_version: Any = None
+
+
+_RECORD_FIELDS = frozenset(_PrintedRecord.__struct_fields__)
+_ALWAYS_PRINTED = frozenset({"topic", "partition", "offset", "timestamp", "key", "value", "headers"})
+
+_decode_record = msgspec.json.Decoder(_PrintedRecord, float_hook=Decimal).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def parse_record(line: bytes, number: int, typed: bool) -> InputRecord:
+    """Parse a record in the form that `topic consume --json` prints.
 
     Args:
-        chunk: Complete lines with one object each. Empty lines are skipped.
-        schema: The columns of the topic, with opaque extension types.
-        first_line: The number of the first line, for error messages.
-        key_column: The key column of the topic, or "" if it has none.
+        line: The JSON object.
+        number: The number of the line, for error messages.
+        typed: Whether the record is for a typed topic. An untyped topic gets the original bytes of a rescued record.
 
     Raises:
-        SchemaMismatch: A line is not a JSON object or does not match the schema.
+        SerializationError: The line is not such a record.
     """
-    lines = chunk.split(b"\n")
-    numbers = [number for number, line in enumerate(lines, first_line) if line.strip()]
-    names = schema.names
-    timestamp_field = pa.field(metadata_column("timestamp", names), TIMESTAMP_TYPE)
-    timestamp_column = timestamp_field.name
-
-    def to_row(index: int, line: Any) -> Any:
-        if type(line) is not dict:
-            return line
-        if "value" in line and _is_record(line, names):
-            line = _row_from_record(line, key_column, timestamp_column)
-        if timestamp_column in line:
-            line[timestamp_column] = _record_timestamp(line[timestamp_column])
-        return line
-
-    kinds = list(map(ColumnType, schema))
     try:
-        *stored, timestamps = JsonRows([*kinds, ColumnType(timestamp_field)]).read(
-            list(filter(bytes.strip, lines)), to_row
-        )
-    except InvalidJson as error:
-        raise SchemaMismatch(f"Line {numbers[error.index]}: {error}") from None
-    columns = [to_declared(pa.chunked_array([column]), kind) for column, kind in zip(stored, kinds, strict=True)]
-    table = pa.table(columns, schema=schema)
-    if timestamps.null_count == len(timestamps):
-        return table
-    if timestamps.null_count:
-        number = numbers[validity(timestamps).argmin()]
-        raise SchemaMismatch(f"Line {number} has no timestamp. Either all lines or none must have one.")
-    return table.append_column(timestamp_field.with_nullable(False), timestamps)
+        printed = _decode_record(line)
+        if not printed.value and not printed.key:
+            raise ValueError("The object has neither a key nor a value")
+        if not typed and printed.timestamp is not None and type(printed.timestamp) is not int:
+            raise ValueError("The timestamp must be an integer")
+        pairs = printed.headers.items() if isinstance(printed.headers, dict) else printed.headers or ()
+        headers = [(name, _to_bytes(content)) for name, content in pairs]
+        rescued_value = _to_bytes(printed.rescued_value)
+        if typed and memoryview(printed.value)[:1] == b"{":
+            value: bytes | None = bytes(printed.value)  # A column can have the name "base64".
+        else:
+            value = _to_bytes(printed.value) if typed or rescued_value is None else rescued_value
+        key = _to_bytes(printed.key)
+    except (msgspec.DecodeError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
+        raise SerializationError(
+            f"Line {number} is not a valid record: {error}. "
+            'Expected an object such as {"key": "k", "value": "v", "headers": {"name": "value"}}.'
+        ) from None
+    return InputRecord(value, key, headers, printed.partition, printed.timestamp, rescued_value, printed.rescued_error)
 
 
-def _is_record(line: dict[str, Any], columns: list[str]) -> bool:
-    """Return whether a line with a `value` is a record whose value holds the columns, rather than a plain row."""
-    if not line.keys() <= _RECORD_FIELDS:
-        return False
-    other_fields, value = line.keys() - columns, line["value"]
-    if other_fields & _METADATA_FIELDS:
-        return True
-    is_printed_record = line.keys() == _RECORD_FIELDS and isinstance(value, dict) and list(value) == columns
-    return is_printed_record or ("value" in other_fields and isinstance(value, dict))
+def _to_bytes(raw: msgspec.Raw) -> bytes | None:
+    """Convert a JSON field to bytes.
 
-
-def _row_from_record(record: dict[str, Any], key_column: str, timestamp_column: str) -> dict[str, Any]:
-    """Return the columns and the timestamp of a record. Its key goes into the key column."""
-    row, key = record["value"], record.get("key")
-    if not isinstance(row, dict):
-        raise InvalidJson(f"The value must be an object with the topic's columns, not {row!r:.60}")
-    if record.get("headers"):
-        raise InvalidJson("The record has headers, but a typed topic cannot store headers")
-    if key is not None and not key_column:
-        raise InvalidJson(f"The record has the key {key!r:.60}, but the topic has no key column")
-    if key is not None and row.setdefault(key_column, key) != key:
-        raise InvalidJson(f"this key column is {row[key_column]!r:.60}, but the key is {key!r:.60}", key_column)
-    if "timestamp" in record:
-        row[timestamp_column] = record["timestamp"]
-    return row
-
-
-def _record_timestamp(value: Any) -> Any:
-    """Truncate the timestamp of a record to milliseconds, as `Producer.produce` does."""
+    A string becomes UTF-8, `{"base64": ...}` is decoded, and null becomes `None`. Any other value keeps its JSON text.
+    """
+    value = msgspec.json.decode(raw) if raw else None
+    if value is None:
+        return None
     if isinstance(value, str):
-        return _BELOW_MILLISECONDS.sub("", value)
-    return math.floor(value) if isinstance(value, Decimal) and MIN_TIMESTAMP_MS <= value <= MAX_TIMESTAMP_MS else value
+        return value.encode()
+    if isinstance(value, dict) and set(value) == {"base64"}:
+        return base64.b64decode(value["base64"], validate=True)
+    return bytes(raw)
+
+
+def is_record(line: bytes, columns: Collection[str]) -> bool:
+    """Return whether a line is a record whose value holds the columns, rather than an object of the given columns."""
+    fields = _record_fields(line)
+    if fields is None:
+        return False
+    other_fields, has_object = fields.keys() - columns, memoryview(fields["value"])[:1] == b"{"
+    if other_fields - {"value", "timestamp"}:
+        return True
+    if has_object and fields.keys() >= _ALWAYS_PRINTED and _decode_fields(fields["value"]).keys() >= _ALWAYS_PRINTED:
+        return True  # The topic's columns have the names of a record's fields.
+    return has_object and "value" in other_fields
+
+
+def _record_fields(line: bytes) -> dict[str, msgspec.Raw] | None:
+    """Return the fields of an object that has a value and only the fields of a record, and otherwise `None`."""
+    if b'"value"' not in line:
+        return None
+    try:
+        fields = _decode_fields(line)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None  # The conversion of the line reports the error.
+    return fields if "value" in fields and fields.keys() <= _RECORD_FIELDS else None
+
+
+def read_samples(stream: IO[bytes]) -> dict[int, bytes]:
+    """Return sample values by their number, from JSON lines or from one JSON array or object.
+
+    Of a record that `topic consume --json` has printed, the sample is the value. Tombstones are left out.
+
+    Raises:
+        SerializationError: The input is not JSON, or is an array that is too large.
+    """
+    data = stream.read(MAX_SAMPLE_BYTES + 1).removeprefix(b"\xef\xbb\xbf")
+    is_cut = bool(stream.read(1))
+    try:
+        document = msgspec.json.decode(data, type=list[msgspec.Raw] | dict[str, msgspec.Raw])
+        texts = list(map(bytes, document)) if isinstance(document, list) else [data]
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        if data.lstrip().startswith(b"["):
+            limit = output.size_text(MAX_SAMPLE_BYTES)
+            reason = f"it is larger than {limit}. Pass one object on each line" if is_cut else error
+            raise SerializationError(f"Cannot read the array of samples: {reason}.") from None
+        texts = (data.rpartition(b"\n")[0] if is_cut else data).split(b"\n")
+
+    samples = {}
+    for number, text in enumerate(texts, start=1):
+        if not text.strip():
+            continue
+        if len(samples) == MAX_SAMPLES:
+            is_cut = True
+            break
+        fields = _record_fields(text)
+        if fields is None or not fields.keys() >= _ALWAYS_PRINTED:
+            samples[number] = text
+        elif (record := parse_record(text, number, typed=True)).value is not None:
+            samples[number] = record.value if record.rescued_value is None else record.rescued_value
+    if is_cut:
+        output.info(f"Note: The input is long, so only its first {output.count_text(len(samples), 'sample')} count.")
+    return samples

@@ -23,7 +23,11 @@ from rayqueue.errors import StorageError
 from rayqueue.server.data_files import check_data_dir
 
 if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
-    from rayqueue.cli.formatting import Formatter, Record
+    import pyarrow as pa
+
+    from rayqueue.cli.formatting import Formatter
+    from rayqueue.client.values.printed_records import Record
+    from rayqueue.format.batch_header import BatchHeader
     from rayqueue.server.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
 
 T = TypeVar("T")
@@ -65,6 +69,9 @@ def log_commands() -> None:
 def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | None, as_json: bool) -> None:
     """Print the records in the log files at PATH.
 
+    The records of a typed topic have the columns of the schema version with which they are stored, which --json and
+    --batches show. If the topic has a key column, a key is printed only where the value does not contain it.
+
     Corrupt data is skipped and reported on standard error. The exit status is then 1.
 
     Examples:
@@ -75,7 +82,8 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     """
     if formatter is not None and (as_json or batches):
         raise click.UsageError("--format cannot be used with --json or --batches.")
-    from rayqueue.cli.formatting import compile_format, format_json
+    from rayqueue.cli.formatting import compile_format
+    from rayqueue.client.values.printed_records import format_json
     from rayqueue.server.storage import inspection
 
     format_record = format_json if as_json else formatter or compile_format(r"%o %T %k %v\n")
@@ -110,7 +118,10 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
 
 
 def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
+    from rayqueue.format.log_schema import UNTYPED_SCHEMA
+
     header = batch.header
+    optional = [field.name for bit, field in UNTYPED_SCHEMA.names.optional_fields() if header.attributes & bit]
     fields = {
         "position": batch.position,
         "length": batch.length,
@@ -124,6 +135,8 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
         "min_timestamp": _utc(header.min_timestamp),
         "max_timestamp": _utc(header.max_timestamp),
         "attributes": header.attributes,
+        "schema_version": header.schema_version,
+        "optional_columns": optional if as_json else ",".join(optional) or "none",
         "crc": f"{header.crc:08x}",
         "valid": batch.rows is not None,
     }
@@ -144,11 +157,10 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     """Return the records of a valid batch. The topic and the partition come from the name of its directory."""
     import pyarrow as pa
 
-    from rayqueue.cli.formatting import table_records
-    from rayqueue.client.values.tables import LEADING_COLUMNS
+    from rayqueue.client.values.printed_records import table_records
+    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS
     from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.format.log_schema import MetadataColumns, timestamp_position
-    from rayqueue.format.schemas import DEFAULT_SCHEMA
+    from rayqueue.format.log_schema import timestamp_position
 
     table = pa.Table.from_batches([batch.rows])
     header, count = batch.header, table.num_rows
@@ -159,14 +171,35 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(position)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
-    fields = list(table.schema.remove(position))
-    leading_fields = MetadataColumns.for_columns([field.name for field in fields]).position_fields()[:LEADING_COLUMNS]
-    records = pa.table(
-        [[topic] * count, [partition] * count, offsets, timestamps, *table.remove_column(position).columns],
-        schema=pa.schema([*leading_fields, *fields]),
-    )
-    # A segment does not store the key column of a typed topic.
-    return table_records(records, lambda _: None if table.schema.equals(DEFAULT_SCHEMA) else "")
+    leading = [[topic] * count, [partition] * count, offsets, timestamps]
+    if header.schema_version:
+        return _typed_records(leading, table.remove_column(position), position, header)
+    columns = table.select(DEFAULT_TABLE_SCHEMA.names[LEADING_COLUMNS:]).columns
+    return table_records(pa.table([*leading, *columns], schema=DEFAULT_TABLE_SCHEMA))
+
+
+def _typed_records(leading: list[Any], stored: pa.Table, user_columns: int, header: BatchHeader) -> Iterator[Record]:
+    """Yield the records for the leading columns of a table and the stored columns, without their timestamps."""
+    import pyarrow as pa
+
+    from rayqueue.client.values.printed_records import table_records
+    from rayqueue.client.values.record_layout import TOMBSTONE, record_schema
+    from rayqueue.format.log_schema import MetadataColumns
+
+    count, columns = stored.num_rows, stored.select(range(user_columns))
+    names = MetadataColumns.for_columns(columns.column_names)
+    present = iter(stored.columns[user_columns:])
+    system = [
+        next(present) if header.attributes & bit else [None if field.nullable else False] * count
+        for bit, field in names.optional_fields()
+    ]
+    # A segment does not name the key column, but it is the only column in which a tombstone has a value.
+    tombstones = columns.filter(system[TOMBSTONE])
+    key_column = next((name for name in columns.column_names if tombstones[name].null_count < len(tombstones)), "")
+    schema = record_schema(columns.schema, names, key_column)
+    for record in table_records(pa.table([*leading, *columns.columns, *system], schema=schema)):
+        is_in_value = key_column and record.value is not None and record.rescued_error is None
+        yield record._replace(key=None if is_in_value else record.key, schema_version=header.schema_version)
 
 
 @log_commands.command()
@@ -214,13 +247,14 @@ def _print_segment(report: SegmentReport) -> None:
         f"{result}  {report.path}: start offset {report.base_offset}, end offset {report.next_offset}, "
         f"{output.count_text(report.records, 'record')} in {output.count_text(report.batches, 'batch')}, "
         f"{output.size_text(report.size)}, {'closed' if report.closed else 'open'}"
+        + (f", schema version {report.schema_version}" if report.schema_version else "")
     )
     for problem in report.problems:
         output.write(f"      {os.path.basename(problem.path)} at byte {problem.position}: {problem.message}")
 
 
 def _segment_json(report: SegmentReport) -> dict[str, Any]:
-    fields = ("path", "base_offset", "next_offset", "batches", "records", "size", "closed")
+    fields = ("path", "base_offset", "next_offset", "batches", "records", "size", "closed", "schema_version")
     return {**{name: getattr(report, name) for name in fields}, "problems": [p._asdict() for p in report.problems]}
 
 
@@ -285,6 +319,8 @@ def _exclude_broker(directory: Path) -> Iterator[None]:
 def _print_plan(plan: SalvagePlan) -> None:
     output.write(f"Log: {plan.directory}")
     output.write(f"Keep {output.count_text(plan.records, 'record')} ({output.size_text(plan.size)}).")
+    if versions := sorted({layout.schema_version for layout in plan.schemas} - {0}):
+        output.write(f"Schema versions of these records: {', '.join(map(str, versions))}.")
     for first, last in plan.lost:
         output.write(f"Skip offsets {first} to {last}, which are lost.")
     output.write(

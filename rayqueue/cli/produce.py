@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import base64
 import itertools
 import os
 import shlex
 import sys
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING
 
 import click
-import msgspec
 
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by, unescape
 from rayqueue.config.topic import MAX_RECORD_BYTES
-from rayqueue.errors import RayQueueError, RecordTooLarge, SerializationError
+from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
+    from rayqueue.client.values.json_records import InputRecord
+    from rayqueue.format.log_schema import LogSchema
     from rayqueue.producer import Producer
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
@@ -52,7 +50,7 @@ def _parse_header(text: str) -> tuple[str, bytes]:
     "--key",
     metavar="KEY",
     callback=parsed_by(os.fsencode),
-    help="Key for every record that has no key of its own. Default: no key.",
+    help="Key for every record for which the input has none. Default: no key.",
 )
 @click.option(
     "-K",
@@ -118,8 +116,9 @@ def produce(
 ) -> None:
     """Write each line of standard input to a topic as a record.
 
-    For a typed topic, each line is a JSON object with the topic's columns, or a record as printed by 'topic consume
-    --json'. The command stops at the first invalid line and reports how many records it has written.
+    For a typed topic, a value is a JSON object with the topic's columns. It can use the former names of fields. A line
+    can also be a record as printed by 'topic consume --json', whose partition applies only with --input-format json.
+    The command stops at the first invalid line and reports how many records it has written.
 
     Examples:
 
@@ -143,19 +142,18 @@ def produce(
     from rayqueue.client.network.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
-    from rayqueue.format.log_schema import field_tree
+    from rayqueue.format.log_schema import LogSchema
     from rayqueue.producer import Producer
 
     with closing(MetadataClient(AdminConfig.parse(settings))) as client:
         metadata = client.topic(topic, auto_create=True)
     if partition is not None and not 0 <= partition < len(metadata.partitions):
         raise unknown_partition(metadata, partition)  # Fail before reading any input.
-    schema = field_tree(metadata.schema).columns() if metadata.typed else None
-    if schema is not None and (key is not None or key_separator or headers):
-        raise click.UsageError(
-            f"Topic {topic!r} is typed, so --key, --key-separator and --header do not apply. "
-            "Its records take their key from the key column and have no headers."
-        )
+    schema = LogSchema(metadata.schema)
+
+    def latest_schema() -> LogSchema:
+        with closing(MetadataClient(AdminConfig.parse(settings))) as client:
+            return LogSchema(client.topic(topic).schema)
 
     stdin = sys.stdin.buffer
     if stdin.isatty() and not quiet:
@@ -164,12 +162,11 @@ def produce(
         {**settings, "client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
     )
     futures: Iterator[RecordFuture | BatchFuture]
-    if schema is not None:
-        futures = _send_rows(producer, topic, stdin, schema, metadata.key_column, partition)
-    elif input_format == "json":
-        futures = _send_json(producer, topic, stdin, key, headers, partition)
+    parser = LineParser(schema, input_format == "json", key, key_separator, headers, partition)
+    if schema.typed:
+        futures = _send_tables(producer, topic, stdin, parser, latest_schema)
     else:
-        futures = _send_lines(producer, topic, stdin, key, key_separator, headers, partition)
+        futures = _send_records(producer, topic, stdin, parser)
 
     with progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
         deliveries = DeliveryTracker(advance)
@@ -261,101 +258,96 @@ def _read_chunks(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
         yield number, bytes(buffer)
 
 
-def _read_lines(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Yield each line without its newline, together with its number."""
-    return itertools.chain.from_iterable(
-        enumerate(chunk.removesuffix(b"\n").split(b"\n"), first) for first, chunk in _read_chunks(stream)
-    )
+def _split_lines(first: int, chunk: bytes) -> Iterator[tuple[int, bytes]]:
+    """Return each line of a chunk without its newline, together with its number."""
+    return enumerate(chunk.removesuffix(b"\n").split(b"\n"), first)
 
 
-def _send_lines(
-    producer: Producer,
-    topic: str,
-    stream: IO[bytes],
-    default_key: bytes | None,
-    separator: bytes | None,
-    headers: Headers,
-    partition: int | None,
-) -> Iterator[RecordFuture]:
-    for number, value in _read_lines(stream):
-        key = default_key
-        if separator and separator in value:
-            key, value = value.split(separator, 1)
-        elif separator and default_key is None:
-            raise SerializationError(
-                f"Line {number} does not contain the key separator {os.fsdecode(separator)!r}. "
-                "Pass --key to set a key for such lines."
-            )
-        yield producer.produce(topic, value, key, partition, headers or None)
+class LineParser:
+    """Converts lines of input to records, and applies the command's options to them.
 
-
-class _JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """A line of JSON input. `topic` and `offset` are ignored. An empty `Raw` means that the field is absent."""
-
-    value: msgspec.Raw = msgspec.Raw()
-    key: msgspec.Raw = msgspec.Raw()
-    headers: list[tuple[str, msgspec.Raw]] | dict[str, msgspec.Raw] | None = None
-    partition: int | None = None
-    timestamp: int | None = None
-    topic: Any = None
-    offset: Any = None
-
-
-def _send_json(
-    producer: Producer,
-    topic: str,
-    stream: IO[bytes],
-    default_key: bytes | None,
-    extra_headers: Headers,
-    partition: int | None,
-) -> Iterator[RecordFuture]:
-    decode = msgspec.json.Decoder(_JsonRecord).decode
-    for number, line in _read_lines(stream):
-        if not line.strip():
-            continue
-        try:
-            record = decode(line)
-            if not record.value and not record.key:
-                raise ValueError("The object has neither a key nor a value")
-            key, value = _json_bytes(record.key), _json_bytes(record.value)
-            pairs = record.headers.items() if isinstance(record.headers, dict) else record.headers or ()
-            headers = [(name, _json_bytes(content)) for name, content in pairs]
-        except (msgspec.DecodeError, TypeError, ValueError) as error:
-            raise SerializationError(
-                f"Line {number} is not a valid record: {error}. "
-                'Expected an object such as {"key": "k", "value": "v", "headers": {"name": "value"}}.'
-            ) from None
-        yield producer.produce(
-            topic,
-            value,
-            default_key if key is None else key,
-            record.partition if partition is None else partition,
-            headers + extra_headers or None,
-            record.timestamp,
-        )
-
-
-def _json_bytes(raw: msgspec.Raw) -> bytes | None:
-    """Convert a JSON field to bytes.
-
-    A string becomes UTF-8, `{"base64": ...}` is decoded, and null becomes `None`. Any other value keeps its JSON text.
+    Attributes:
+        schema: The version of the topic's schema, whose columns distinguish a plain value from a printed record.
     """
-    value = msgspec.json.decode(raw) if raw else None
-    if value is None:
-        return None
-    if isinstance(value, str):
-        return value.encode()
-    if isinstance(value, dict) and set(value) == {"base64"}:
-        return base64.b64decode(value["base64"], validate=True)
-    return bytes(raw)
+
+    def __init__(
+        self,
+        schema: LogSchema,
+        is_json: bool,
+        key: bytes | None,
+        separator: bytes | None,
+        headers: Headers,
+        partition: int | None,
+    ) -> None:
+        self.schema = schema
+        self._is_json = is_json
+        self._key = key
+        self._separator = separator
+        self._headers = headers or None
+        self._partition = partition
+
+    def parse(self, first: int, chunk: bytes) -> Iterator[tuple[int, InputRecord]]:
+        """Yield the number and the record of each line. Empty lines are skipped if the values are JSON.
+
+        Raises:
+            SerializationError: A line lacks the key separator, or is not a valid record.
+        """
+        from rayqueue.cli.json_input import is_record, parse_record
+        from rayqueue.client.values.json_records import InputRecord
+
+        schema, separator = self.schema, self._separator
+        columns = {*schema.declared, *schema.root.former_names}
+        for number, line in _split_lines(first, chunk):
+            if (schema.typed or self._is_json) and not line.strip():
+                continue
+            if self._is_json or (schema.typed and not separator and is_record(line, columns)):
+                record = parse_record(line, number, schema.typed)
+                record.key = self._key if record.key is None else record.key
+                record.headers = [*(record.headers or ()), *(self._headers or ())] or None
+                if self._partition is not None or not self._is_json:
+                    record.partition = self._partition
+            elif separator and separator in line:
+                key, value = line.split(separator, 1)
+                record = InputRecord(value, key, self._headers, self._partition)
+            elif separator and self._key is None:
+                raise SerializationError(
+                    f"Line {number} does not contain the key separator {os.fsdecode(separator)!r}. "
+                    "Pass --key to set a key for such lines."
+                )
+            else:
+                record = InputRecord(line, self._key, self._headers, self._partition)
+            yield number, record
 
 
-def _send_rows(
-    producer: Producer, topic: str, stream: IO[bytes], schema: pa.Schema, key_column: str, partition: int | None
+def _send_records(producer: Producer, topic: str, stream: IO[bytes], parser: LineParser) -> Iterator[RecordFuture]:
+    for _, record in itertools.chain.from_iterable(itertools.starmap(parser.parse, _read_chunks(stream))):
+        yield producer.produce(topic, record.value, record.key, record.partition, record.headers, record.timestamp)
+
+
+def _send_tables(
+    producer: Producer, topic: str, stream: IO[bytes], parser: LineParser, latest_schema: Callable[[], LogSchema]
 ) -> Iterator[BatchFuture]:
-    from rayqueue.cli.json_input import parse_rows
+    """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it."""
+    from rayqueue.client.values.json_records import RecordConverter
+    from rayqueue.format.json_columns import InvalidJson
 
+    converter = RecordConverter(parser.schema)
     for first, chunk in _read_chunks(stream):
-        if not chunk.strip():
-            continue
-        yield producer.produce_batch(topic, parse_rows(chunk, schema, first, key_column), partition=partition)
+        while lines := dict(parser.parse(first, chunk)):
+            records = list(lines.values())
+            try:
+                table = converter.to_table(records)
+            except InvalidJson as error:
+                parser.schema = latest_schema()
+                if parser.schema.version <= converter.schema.version:
+                    raise SchemaMismatch(f"Line {list(lines)[error.index]}: {error}") from None
+                converter = RecordConverter(parser.schema)
+                continue
+            rows: defaultdict[int | None, list[int]] = defaultdict(list)
+            for index, record in enumerate(records):
+                rows[record.partition].append(index)
+            for partition, indices in rows.items():
+                yield producer.produce_batch(
+                    topic, table if len(rows) == 1 else table.take(indices), partition=partition
+                )
+            break

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 import click
 
@@ -23,6 +23,7 @@ from rayqueue.cli.options import (
     unique,
 )
 from rayqueue.cli.produce import produce
+from rayqueue.cli.schema import alter_schema, print_columns, propose_schema, read_schema_options, show_schema
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists
 
@@ -40,6 +41,8 @@ def topic_commands() -> None:
 
 topic_commands.add_command(produce)
 topic_commands.add_command(consume)
+topic_commands.add_command(show_schema)
+topic_commands.add_command(alter_schema)
 
 
 @topic_commands.command("list")
@@ -107,7 +110,22 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     '"int64"}.',
 )
 @click.option(
-    "--key-column", metavar="COLUMN", help="Column of a typed topic to use as the record key. Default: no key."
+    "--infer-schema",
+    "samples",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Create a typed topic with columns that accept the sample records in this file, or in standard input if FILE "
+    "is -. The samples are JSON objects, one on each line or in an array, or the output of 'topic consume'.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="With --infer-schema, only print the schema, as JSON that you can edit and pass to --schema-file.",
+)
+@click.option(
+    "--key-column",
+    metavar="COLUMN",
+    help="Column of a typed topic to use as the record key. Default: keys are separate from the columns.",
 )
 @click.option("--exist-ok", is_flag=True, help="Succeed if the topic already exists with the same definition.")
 @json_option
@@ -119,6 +137,8 @@ def create(
     config: dict[str, str],
     schema: str | None,
     schema_file: str | None,
+    samples: IO[bytes] | None,
+    dry_run: bool,
     key_column: str | None,
     exist_ok: bool,
     as_json: bool,
@@ -134,17 +154,21 @@ def create(
         rayqueue topic create clicks --partitions 3 -c retention.ms=7d
         rayqueue topic create flights --schema 'tailnum:string,delay:double' --key-column tailnum
         rayqueue topic create trips --schema-file trips.parquet
+        rayqueue topic consume raw -e -n 1000 | rayqueue topic create events --infer-schema -
     """
-    if schema is not None and schema_file is not None:
-        raise click.UsageError("--schema cannot be used with --schema-file.")
-    from rayqueue.client.values.schema_text import read_schema_file
-    from rayqueue.format.type_text import parse_schema
+    if samples is not None and (schema is not None or schema_file is not None):
+        raise click.UsageError("--infer-schema cannot be used with --schema or --schema-file.")
+    if dry_run and samples is None:
+        raise click.UsageError("--dry-run requires --infer-schema.")
+    columns = read_schema_options(schema, schema_file) if samples is None else propose_schema(samples)
+    if dry_run:
+        from rayqueue.format.column_types import ColumnType
 
-    columns = None
-    if schema is not None:
-        columns = parse_schema(schema)
-    elif schema_file is not None:
-        columns = read_schema_file(schema_file)
+        output.write_json({column.name: str(ColumnType(column)) for column in columns or ()})
+        return
+    if samples is not None and not as_json:
+        print_columns(columns, key_column)
+        output.write("")
     with connection.admin() as admin:
         existed = exist_ok and name in admin.list_topics()
         try:
@@ -206,7 +230,8 @@ def _print_topic(topic: TopicDescription) -> None:
         output.count_text(topic.records, "record"),
     )
     output.write(f"Topic {topic.name}: {partitions}, {records}, {output.size_text(topic.size)}")
-    output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {_record_type(topic)}\n")
+    kind = _record_type(topic) + ("" if topic.schema is None else f", schema version {topic.schema_version}")
+    output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {kind}\n")
     numeric = ("START", "END", "RECORDS", "SIZE", "SEGMENTS")
     rows = [
         (
@@ -221,17 +246,7 @@ def _print_topic(topic: TopicDescription) -> None:
             output.info(f"Warning: partition {partition.partition}: {partition.error}")
     if topic.schema is not None:
         output.write("")
-        type_names = topic.to_dict()["schema"]
-        columns = [
-            (
-                field.name,
-                type_names[field.name],
-                "yes" if field.nullable else "no",
-                "yes" if field.name == topic.key_column else "",
-            )
-            for field in topic.schema
-        ]
-        output.table(("COLUMN", "TYPE", "NULLABLE", "KEY"), columns)
+        print_columns(topic.schema, topic.key_column)
 
 
 def _record_type(topic: TopicDescription) -> str:

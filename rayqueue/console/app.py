@@ -7,7 +7,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from rayqueue.console import export, messages, prometheus, query, sampler, security, views
+from rayqueue.console import export, messages, prometheus, query, rescued, sampler, schemas, security, views
 from rayqueue.console.connection import overload_middleware
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
@@ -28,6 +28,8 @@ def create_app(context: ConsoleContext) -> web.Application:
     messages.setup(app)
     export.setup(app)
     query.setup(app)
+    schemas.setup(app)
+    rescued.setup(app)
     views.setup(app)
 
     app.router.add_static("/static", STATIC_DIRECTORY)

@@ -12,14 +12,17 @@ from typing import Any, Literal
 import pyarrow as pa
 from aiohttp import web
 
+from rayqueue.client.values.printed_records import Record, format_json, json_fields
 from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.json_columns import bytes_to_json, encode_json
+from rayqueue.format.json_columns import encode_json
 
 Batches = Iterable[pa.RecordBatch]
+
+_UNTYPED_CSV_COLUMNS = ["partition", "offset", "timestamp", "key", "value", "headers"]
 
 routes = web.RouteTableDef()
 
@@ -79,7 +82,7 @@ class _Sink(io.RawIOBase):
 
 
 def _write_parquet(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
-    """Writes the columns of `Consumer.consume_arrow`, with their storage types."""
+    """Writes the columns of a Parquet file from `rayqueue topic consume`, with their storage types."""
     import pyarrow.parquet  # The import takes time, and most consoles never need it.
 
     sink = _Sink()
@@ -99,17 +102,10 @@ def _write_parquet(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
 
 
 def _write_json_lines(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
-    """Writes the lines of `rayqueue topic consume --json`, which `rayqueue topic produce --json` can read."""
-
-    def line(partition: int, offset: int, timestamp: int, row: dict[str, Any]) -> bytes:
-        key = row[layout.key_column] if layout.key_column else None
-        content = {"key": key, "value": row, "headers": []} if layout.typed else _untyped(row)
-        position = {"topic": layout.topic, "partition": partition, "offset": offset, "timestamp": timestamp}
-        return encode_json(position | content) + b"\n"
-
+    """Writes the lines of `rayqueue topic consume --json`, which `rayqueue topic produce` can read."""
     yield b""
     for part in chain.from_iterable(map(small_slices, batches)):
-        yield b"".join(line(*record) for record in layout.rows(part))
+        yield b"".join(map(format_json, layout.rows(part)))
 
 
 def _write_csv(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
@@ -123,22 +119,18 @@ def _write_csv(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
         )
         return text.getvalue().encode()
 
-    names = layout.metadata_columns
-    columns = layout.value_columns if layout.typed else ["key", "value", "headers"]
-    yield lines([[names.partition, names.offset, names.timestamp, *columns]])
+    def cells(record: Record) -> list[Any]:
+        fields = json_fields(record)
+        position = [record.partition, record.offset, record.timestamp]
+        if not layout.typed:
+            return [*position, fields["key"], fields["value"], fields["headers"]]
+        row = record.value or dict.fromkeys(layout.value_columns)
+        system = [fields["key"], fields["headers"], record.value is None, fields.get("rescued_value")]
+        return [*position, *row.values(), *system, record.rescued_error]
+
+    yield lines([layout.table_schema.names[1:] if layout.typed else _UNTYPED_CSV_COLUMNS])
     for part in chain.from_iterable(map(small_slices, batches)):
-        yield lines(
-            (partition, offset, timestamp, *(row if layout.typed else _untyped(row)).values())
-            for partition, offset, timestamp, row in layout.rows(part)
-        )
-
-
-def _untyped(row: dict[str, Any]) -> dict[str, Any]:
-    def to_json(data: bytes | None) -> Any:
-        return None if data is None else bytes_to_json(data)
-
-    headers = [[name, to_json(value)] for name, value in row["headers"] or ()]
-    return {"key": to_json(row["key"]), "value": to_json(row["value"]), "headers": headers}
+        yield lines(map(cells, layout.rows(part)))
 
 
 _FORMATS: dict[str, tuple[str, Callable[[StorageLayout, Batches], Generator[bytes]]]] = {

@@ -25,6 +25,7 @@ from rayqueue.format.column_types import (
     list_lengths,
     validity,
 )
+from rayqueue.format.fields import SchemaField
 from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
 from rayqueue.format.schemas import binary_array
 
@@ -55,13 +56,15 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True):
     """One condition of a filter. A null satisfies only the operator "null".
 
     Attributes:
-        field: What to test. "text" is the key, the value and the headers, or every column of a typed topic.
-        name: The name of the header or the column. Dots select the fields of a struct.
+        field: What to test. "text" is the key, the value and the headers. The value of a typed topic is every column
+            and the original bytes of a rescued record, and it is null for a tombstone. "rescued" is the reason of a
+            rescued record.
+        name: The name of the header, or the current or former name of the column. Dots select the fields of a struct.
         op: The operator. "contains" ignores case, and also finds the text if it is written with JSON's escapes.
         value: The text to look for. For a comparison with a column, it is a value in the column's JSON form.
     """
 
-    field: Literal["text", "key", "value", "header", "column"]
+    field: Literal["text", "key", "value", "header", "column", "rescued"]
     name: str = ""
     op: Literal["contains", "regex", "=", "!=", "<", "<=", ">", ">=", "null", "not_null"] = "contains"
     value: str = ""
@@ -108,25 +111,50 @@ class RecordFilter:
 
 
 def _compile(layout: StorageLayout, condition: Condition) -> BatchTest:
-    field = condition.field
+    field, names = condition.field, layout.metadata_columns
+    if field == "value" and layout.typed and condition.op in ("null", "not_null"):
+        return lambda batch: _to_mask(batch.column(names.tombstone)) == (condition.op == "null")
     if field == "text" or (field == "value" and layout.typed):
-        if condition.op not in ("contains", "regex", "="):
-            raise ConfigError(f"A search in all columns supports contains, regex and =, not {condition.op}.")
-        columns = {name: column for name, column in layout.declared.items() if column.tensor is None}
-        test = partial(_any_leaf, _text_test(condition))
-        return lambda batch: _any([test(one, batch.column(name)) for name, one in columns.items()], batch.num_rows)
+        return _search(layout, condition)
     if field == "header":
-        if layout.typed:
-            raise ConfigError(f"Topic {layout.topic!r} is typed, so its records have no headers.")
-        return _header_test(condition)
-    if field == "key" and layout.typed and not layout.key_column:
-        raise ConfigError(f"Topic {layout.topic!r} has no key column. Filter by a column instead.")
-    name = condition.name if field == "column" else layout.key_column or field
-    return _column_test(layout, name, condition)
+        return _header_test(names.headers, condition)
+    if field == "column":
+        return _column_test(layout, condition.name, condition)
+    if field == "rescued" and not layout.typed:
+        raise ConfigError(f"Topic {layout.topic!r} is untyped, so it has no rescued records.")
+    name = {"key": names.key, "value": "value", "rescued": names.rescued_error}[field]
+    test = _value_test(ColumnType(layout.table_schema.field(name)), condition)
+    if field != "key" or not layout.key_column:
+        return lambda batch: test(batch.column(name))
+    # The key of a rescued record can differ from the key column.
+    test_column = _column_test(layout, layout.key_column, condition)
+    return lambda batch: np.where(
+        validity(batch.column(names.rescued_error)), test(batch.column(name)), test_column(batch)
+    )
+
+
+def _search(layout: StorageLayout, condition: Condition) -> BatchTest:
+    """Returns a test for the text of any part of the value or, for the field "text", of the whole record."""
+    if condition.op not in ("contains", "regex", "="):
+        raise ConfigError(f"A search in all columns supports contains, regex and =, not {condition.op}.")
+    columns = {name: column for name, column in layout.declared.items() if column.tensor is None}
+    names, test = layout.metadata_columns, partial(_any_leaf, _text_test(condition))
+    if layout.typed:
+        system = [names.rescued_value, *([names.key, names.headers] if condition.field == "text" else [])]
+        columns |= {name: ColumnType(layout.table_schema.field(name)) for name in system}
+
+    def test_column(batch: pa.RecordBatch, name: str) -> Mask:
+        mask = test(columns[name], batch.column(name))
+        if name == names.key and layout.key_column:  # The bytes of an integer or a UUID could match by accident.
+            return mask & validity(batch.column(names.rescued_error))
+        return mask
+
+    return lambda batch: _any([test_column(batch, name) for name in columns], batch.num_rows)
 
 
 def _column_test(layout: StorageLayout, name: str, condition: Condition) -> BatchTest:
-    found = _find_field(list(layout.declared.values()), name)
+    columns = list(layout.declared.values())
+    found = _find_field(columns, name) or _find_field(columns, _current_path(layout.schema.root, name))
     if found is None:
         raise ConfigError(
             f"Topic {layout.topic!r} has no column {name!r}. Its columns are {', '.join(layout.declared)}."
@@ -134,6 +162,16 @@ def _column_test(layout: StorageLayout, name: str, condition: Condition) -> Batc
     (first, *path), column = found
     first_name, test = list(layout.declared)[first], _value_test(column, condition)
     return lambda batch: test(pc.struct_field(batch.column(first_name), path) if path else batch.column(first_name))
+
+
+def _current_path(struct: SchemaField, path: str) -> str:
+    """Replaces the former names in a path, so that a running tail and a saved link survive a rename."""
+    for name, field in (struct.former_names | {child.name: child for child in struct.children}).items():
+        if not field.dropped and path == name:
+            return field.name
+        if not field.dropped and path.startswith(f"{name}."):
+            return f"{field.name}.{_current_path(field, path.removeprefix(f'{name}.'))}"
+    return path
 
 
 def _find_field(fields: list[ColumnType], name: str) -> tuple[list[int], ColumnType] | None:
@@ -149,7 +187,7 @@ def _find_field(fields: list[ColumnType], name: str) -> tuple[list[int], ColumnT
     return None
 
 
-def _header_test(condition: Condition) -> BatchTest:
+def _header_test(column: str, condition: Condition) -> BatchTest:
     """Returns a test for any header with the name, or for any header at all if the name is empty."""
     # A record satisfies "null" if it has no such header with a value.
     is_negated = condition.op == "null"
@@ -158,7 +196,7 @@ def _header_test(condition: Condition) -> BatchTest:
     name = binary_array([condition.name.encode()])[0]
 
     def test(batch: pa.RecordBatch) -> Mask:
-        headers = batch.column("headers")
+        headers = batch.column(column)
         names, values = flatten(flatten(headers)[0])
         matches = test_value(values)
         if condition.name:
@@ -174,6 +212,8 @@ def _value_test(column: ColumnType, condition: Condition) -> ArrayTest:
         return lambda array: _to_mask(array.is_valid()) != is_negated
     if condition.op not in _COMPARISONS:
         return partial(_any_leaf, _text_test(condition), column)
+    if column.is_json and condition.op not in ("=", "!="):
+        raise ConfigError(f"The JSON field {column.field.name!r} has no order. Use a SQL query to compare its content.")
     function, value = _COMPARISONS[condition.op], _parse_value(column, condition.value)
     if pa.types.is_floating(column.storage) and condition.op in ("=", "!=") and _is_nan(value):
         # Arrow considers NaN different from itself.
@@ -191,7 +231,8 @@ def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
     """Converts the text of a value, which is its JSON form without the quotes of a string."""
     rows, name = JsonRows([column]), encode_json(column.field.name)
     errors = []
-    for value in (encode_json(text), text.encode()):
+    forms = (encode_json(text), text.encode())
+    for value in reversed(forms) if column.is_json else forms:  # A JSON field accepts both, and 5 is not "5".
         try:
             return rows.read([b"{%s:%s}" % (name, value)])[0][0]
         except InvalidJson as error:

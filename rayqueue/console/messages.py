@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from aiohttp import web
 
 from rayqueue import aio
-from rayqueue.client.values.decoding import to_declared
+from rayqueue.client.values.json_records import InputRecord, RecordConverter
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events
@@ -27,7 +27,8 @@ from rayqueue.console.reader_threads import READERS, ReaderThreads
 from rayqueue.console.records import TIMESTAMP, StorageLayout
 from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.json_columns import InvalidJson, JsonRows
+from rayqueue.format.json_columns import InvalidJson
+from rayqueue.format.log_schema import LogSchema
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.server.coordination.metadata import describe_topic
@@ -229,7 +230,10 @@ async def get_record(request: web.Request) -> web.Response:
 
 @routes.get("/api/topics/{topic}/tail", allow_head=False)
 async def tail(request: web.Request) -> web.StreamResponse:
-    """Streams the records that arrive from now on as the events `start`, `records` and `progress`."""
+    """Streams the records that arrive from now on as the events `start`, `records` and `progress`.
+
+    The event `schema` has the content of `start`. It precedes the first records with a new version of the schema.
+    """
 
     def events(reader: TopicReader) -> Generator[Event]:
         yield from _tail_events(reader, request.match_info["topic"], read_query(request, Selection))
@@ -251,7 +255,16 @@ def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Gener
         size = matched = 0
         while size < TAIL_BYTES and (table := reader.consume_arrow(timeout=0)).num_rows:
             if table.schema != layout.table_schema:
-                raise UnknownTopicOrPartition(f"Topic {topic!r} was deleted and created again with other columns.")
+                previous, layout = layout, reader.layout_of(table)
+                if layout.topic_id != previous.topic_id:
+                    raise UnknownTopicOrPartition(f"Topic {topic!r} was deleted and created again with other columns.")
+                if newest.num_rows:
+                    yield "records", _table_records(previous, newest)
+                    progress["matched"] += newest.num_rows
+                    matched -= newest.num_rows
+                record_filter = RecordFilter(layout, selection.filter)
+                newest = pa.Table.from_batches([], layout.table_schema)
+                yield "schema", layout.describe()
             matches = pa.Table.from_batches(map(record_filter.apply, table.combine_chunks().to_batches()), table.schema)
             size, matched = size + table.nbytes, matched + matches.num_rows
             progress["scanned"] += table.num_rows
@@ -261,11 +274,15 @@ def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Gener
             reader.seek_to_end()
         progress["matched"] += matched
         progress["skipped"] += matched - newest.num_rows
-        if matched:
-            yield "records", [record for batch in newest.to_batches() for record in layout.records(batch)]
+        if newest.num_rows:
+            yield "records", _table_records(layout, newest)
         if size or time.monotonic() >= next_keepalive_s:
             yield "progress", dict(progress)
             next_keepalive_s = time.monotonic() + TAIL_KEEPALIVE_S
+
+
+def _table_records(layout: StorageLayout, table: pa.Table) -> list[Record]:
+    return [record for batch in table.to_batches() for record in layout.records(batch)]
 
 
 def _newest(table: pa.Table) -> pa.Table:
@@ -285,7 +302,7 @@ class Header(msgspec.Struct):
 
 
 class NewMessage(msgspec.Struct, forbid_unknown_fields=True):
-    """A record to produce. For a typed topic, `value` is the text of a JSON object with the columns."""
+    """A record to produce. `value` is null for a tombstone. For a typed topic, it is the text of a JSON object."""
 
     key: str | None = None
     value: str | None = None
@@ -299,14 +316,16 @@ async def produce(request: web.Request) -> web.Response:
     context, name = request.app[CONTEXT], request.match_info["topic"]
     message = await read_body(request, NewMessage)
     await context.wait_for_topic(name)
-    layout = StorageLayout(describe_topic(context.state, context.state.topics[name]))
-    table = await asyncio.to_thread(_parse_row, layout, message) if layout.typed else None
+    schema = LogSchema(describe_topic(context.state, context.state.topics[name]).schema)
+    headers = [(header.name, _encode(header.value)) for header in message.headers]
+    record = InputRecord(_encode(message.value), _encode(message.key), headers)
+    table = await asyncio.to_thread(_to_table, schema, record) if schema.typed else None
     timeouts = {"delivery.timeout.ms": PRODUCE_TIMEOUT_MS, "max.block.ms": PRODUCE_TIMEOUT_MS}
     async with aio.Producer(context.client_settings() | timeouts) as producer:
         if table is None:
-            key, value = _encode(message.key), _encode(message.value)
-            headers = [(header.name, _encode(header.value)) for header in message.headers]
-            _, partition, offset, _ = await producer.send_and_wait(name, value, key, message.partition, headers)
+            _, partition, offset, _ = await producer.send_and_wait(
+                name, record.value, record.key, message.partition, headers
+            )
         else:
             ((partition, offset, _),) = await (await producer.produce_batch(name, table, partition=message.partition))
     return json_response({"partition": partition, "offset": offset})
@@ -316,13 +335,8 @@ def _encode(text: str | None) -> bytes | None:
     return None if text is None else text.encode()
 
 
-def _parse_row(layout: StorageLayout, message: NewMessage) -> pa.Table:
-    if message.key or message.headers:
-        raise SchemaMismatch(f"Topic {layout.topic!r} is typed, so a record has only columns and no key or headers.")
-    columns = list(layout.declared.values())
+def _to_table(schema: LogSchema, record: InputRecord) -> pa.Table:
     try:
-        stored = JsonRows(columns).read([(message.value or "").encode()], max_null_bytes=MAX_NULL_BYTES)
+        return RecordConverter(schema).to_table([record], MAX_NULL_BYTES)
     except InvalidJson as error:
         raise SchemaMismatch(str(error)) from None
-    arrays = [to_declared(pa.chunked_array([array]), column) for array, column in zip(stored, columns, strict=True)]
-    return pa.table(arrays, schema=pa.schema([column.field for column in columns]))

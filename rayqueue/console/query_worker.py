@@ -24,7 +24,7 @@ import pyarrow as pa
 from rayqueue.client.values.decoding import to_storage
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.records import preview_cell, small_slices
-from rayqueue.console.sql_table import SqlTable
+from rayqueue.console.sql_table import SqlTable, quote
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import JsonRows, encode_json
@@ -46,12 +46,6 @@ _DUCKDB_SETTINGS: dict[str, Any] = {
     "temp_directory": "",
     "threads": 2,
 }
-# Most keys and values are text or JSON. The text columns are null where the bytes are not UTF-8.
-_UNTYPED_COLUMNS = """
-    "partition", "offset", "timestamp", try(decode(key)) AS key, try(decode(value)) AS value,
-    list_transform(headers, lambda h: {name: h.key, value: try(decode(h.value))}) AS headers,
-    key AS key_bytes, value AS value_bytes
-"""
 
 
 class QueryRequest(msgspec.Struct):
@@ -156,13 +150,9 @@ def _create_views(connection: Any, source: RecordSource) -> None:
 
     source.schema = pa.schema(filter(is_supported, source.schema))
     connection.register("the stored records", source)
-    columns = "*" if source.layout.typed else _UNTYPED_COLUMNS
+    columns = source.table.select_list
     for name in (TABLE, source.layout.topic):
-        connection.execute(f'CREATE OR REPLACE VIEW {_quote(name)} AS SELECT {columns} FROM "the stored records"')
-
-
-def _quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+        connection.execute(f'CREATE OR REPLACE VIEW {quote(name)} AS SELECT {columns} FROM "the stored records"')
 
 
 def _first_rows(batches: pa.RecordBatchReader) -> tuple[list[tuple[Any, ...]], bool]:

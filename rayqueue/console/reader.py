@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from typing import Annotated, Any
@@ -14,6 +15,8 @@ from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import TopicRange
+from rayqueue.errors import UnknownSchemaVersion
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
@@ -22,6 +25,7 @@ Time = Annotated[int, msgspec.Meta(gt=LATEST_TIMESTAMP, le=2**63 - 1)]
 
 # The limit for looking up the topic and its offsets, which fails while a partition is offline.
 LOOKUP_TIMEOUT_S = 10.0
+_REMEMBERED_LAYOUTS = 16
 
 
 class Selection(msgspec.Struct):
@@ -51,10 +55,28 @@ class TopicReader(RangeReader):
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         super().__init__(settings, on_missing="earliest")
-        self._core.subscriptions.create_layout = StorageLayout
+        self._core.subscriptions.create_layout = self._create_layout
+        self._layouts: deque[StorageLayout] = deque(maxlen=_REMEMBERED_LAYOUTS)
+
+    def _create_layout(self, topic: TopicInfo, schema_version: int | None = None) -> StorageLayout:
+        self._layouts.append(layout := StorageLayout(topic, schema_version=schema_version))
+        return layout
+
+    def layout_of(self, table: pa.Table) -> StorageLayout:
+        """Returns the layout of a table that `consume_arrow` has just returned.
+
+        Raises:
+            UnknownSchemaVersion: The schema has changed too often since the table was read.
+        """
+        for layout in reversed(list(self._layouts)):
+            if layout.table_schema == table.schema:
+                return layout
+        raise UnknownSchemaVersion("The topic's schema changes too quickly to show its records. Retry later.")
 
     def select(self, topic: str, selection: Selection) -> tuple[StorageLayout, TopicRange, RecordFilter]:
         """Returns the topic's columns, the selected offsets that exist now, and the filter.
+
+        The range keeps these columns, even if the schema changes while it is read.
 
         Raises:
             UnknownTopicOrPartition: The topic or the partition does not exist.
@@ -74,7 +96,8 @@ class TopicReader(RangeReader):
             first, last = max(low, selection.start_offset), min(high if end < 0 else end, selection.end_offset)
             if low >= 0 and first < last:
                 intervals[partition] = [(first, last)]
-        return layout, TopicRange(topic, intervals, layout.topic_id.hex()), record_filter
+        offsets = TopicRange(topic, intervals, layout.topic_id.hex(), layout.schema.version or None)
+        return layout, offsets, record_filter
 
     def look_up(self, topic: str, partition: int | None) -> tuple[Sequence[int], StorageLayout]:
         """Returns the selected partitions and the columns of a topic."""
@@ -94,8 +117,8 @@ class TopicReader(RangeReader):
         # A search reads every partition with a separate call, and the metadata of many partitions is large.
         super()._assign_partition(offsets, position, offsets.topic not in self._core.metadata.topics)
 
-    def batches(self, offsets: TopicRange) -> Generator[pa.RecordBatch]:
+    def batches(self, offsets: TopicRange, columns: Sequence[str] | None = None) -> Generator[pa.RecordBatch]:
         """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""
-        with closing(self.read(offsets)) as tables:
+        with closing(self.read(offsets, columns)) as tables:
             for table in tables:
                 yield from table.combine_chunks().to_batches()

@@ -13,7 +13,8 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
+from rayqueue.client.values.printed_records import Record, table_records
+from rayqueue.client.values.record_layout import USER_COLUMNS, RecordLayout
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
@@ -33,7 +34,7 @@ _MAX_INDENTED_BYTES = 64 << 10
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\t\n\r"))
 
 
-class StorageLayout(TopicLayout):
+class StorageLayout(RecordLayout):
     """The columns of a topic, for a consumer that returns storage types."""
 
     @cached_property
@@ -50,40 +51,30 @@ class StorageLayout(TopicLayout):
         return JsonRows(list(self.declared.values()))
 
     def describe(self) -> dict[str, Any]:
-        """Returns what a page needs to lay out the records."""
-        columns = [{"name": name, "type": str(kind)} for name, kind in self.declared.items()] if self.typed else []
+        """Returns what a page needs to lay out the records. A column has the same id in every schema version."""
+        fields = self.schema.root.children if self.typed else []
+        columns = [{"id": one.id, "name": one.name, "type": str(self.declared[one.name])} for one in fields]
         return {"typed": self.typed, "key_column": self.key_column, "columns": columns}
 
-    def rows(self, batch: pa.RecordBatch) -> Iterator[tuple[int, int, int, dict[str, Any]]]:
-        """Yields the partition, the offset, the timestamp and the other columns of each record.
-
-        The columns of a typed topic are in their JSON form. Those of an untyped topic are bytes and header pairs.
+    def rows(self, batch: pa.RecordBatch) -> Iterator[Record]:
+        """Yields the records of a batch. The columns of a typed topic are in their JSON form.
 
         Raises:
             RecordTooLarge: The conversion of a record would take more than `MAX_CONVERSION_BYTES`.
         """
         for part in small_slices(batch):
-            columns = part.columns[LEADING_COLUMNS:]
-            if not self.typed:
-                values = part.select(self.value_columns).to_pylist()
-            elif self._json_rows.conversion_sizes(columns).sum() <= MAX_CONVERSION_BYTES:
-                values = self._json_rows.write(columns)
+            size = self._json_rows.conversion_sizes(part.columns[USER_COLUMNS]).sum() if self.typed else 0
+            if size <= MAX_CONVERSION_BYTES:
+                yield from table_records(pa.Table.from_batches([part]), self.declared)
             elif part.num_rows > 1:
                 yield from self.rows(part.slice(0, part.num_rows // 2))
                 yield from self.rows(part.slice(part.num_rows // 2))
-                continue
             else:
                 raise RecordTooLarge("The records are too large to convert to JSON. Export them as Parquet.")
-            positions = (part.column(index).cast(pa.int64()).to_pylist() for index in (PARTITION, OFFSET, TIMESTAMP))
-            yield from zip(*positions, values, strict=True)
 
     def records(self, batch: pa.RecordBatch, whole: bool = False) -> list[dict[str, Any]]:
         """Returns records for a browser. Unless `whole` is set, long values are truncated."""
-        describe = _describe_typed if self.typed else _describe_untyped
-        return [
-            {"partition": partition, "offset": offset, "timestamp": timestamp, **describe(row, whole)}
-            for partition, offset, timestamp, row in self.rows(batch)
-        ]
+        return [_describe_record(record, self.typed, whole) for record in self.rows(batch)]
 
 
 def small_slices(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
@@ -94,11 +85,22 @@ def small_slices(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
 
 def preview_cell(value: Any) -> tuple[Any, bool]:
     """Returns a value in JSON form as a browser can show it in a table, and whether it was truncated."""
-    if isinstance(value, (str, list, dict, tuple)):
+    if isinstance(value, (str, list, dict, tuple, msgspec.Raw)):
         text = value if isinstance(value, str) else encode_json(value).decode()
         if len(text) > PREVIEW_BYTES:
             return text[:PREVIEW_BYTES] + "…", True
-    return _with_safe_integers(value), False
+    return _exact_cell(value), False
+
+
+def _exact_cell(value: Any) -> Any:
+    """Returns a value whose numbers a browser does not round. The content of a JSON field therefore remains text."""
+    return encode_json(value).decode() if _has_json_field(value) else _with_safe_integers(value)
+
+
+def _has_json_field(value: Any) -> bool:
+    if isinstance(value, (dict, list, tuple)):
+        return any(map(_has_json_field, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, msgspec.Raw)
 
 
 def _with_safe_integers(value: Any) -> Any:
@@ -110,30 +112,33 @@ def _with_safe_integers(value: Any) -> Any:
     return list(map(_with_safe_integers, value)) if isinstance(value, (list, tuple)) else value
 
 
-def _describe_typed(row: dict[str, Any], whole: bool) -> dict[str, Any]:
-    if whole:
-        return {"row": _with_safe_integers(row), "truncated": False, "pretty": _indent(encode_json(row))}
-    cells = {name: preview_cell(value) for name, value in row.items()}
-    return {
-        "row": {name: cell for name, (cell, _) in cells.items()},
-        "truncated": any(cut for _, cut in cells.values()),
-    }
-
-
-def _describe_untyped(row: dict[str, Any], whole: bool) -> dict[str, Any]:
-    pairs: Sequence[tuple[str, bytes | None]] = row["headers"] or []
+def _describe_record(record: Record, typed: bool, whole: bool) -> dict[str, Any]:
+    """Describes the value of a typed topic as `row`, and any other as `value`. Both are null for a tombstone."""
+    pairs: Sequence[tuple[str, bytes | None]] = record.headers or []
     shown = pairs if whole else [(name[:PREVIEW_BYTES], value) for name, value in pairs[:PREVIEW_HEADERS]]
-    key, value = _describe_bytes(row["key"], whole), _describe_bytes(row["value"], whole)
-    header_values = [_describe_bytes(data, whole) for _, data in shown]
-    return {
-        "key": key,
-        "value": value,
-        "headers": [{"name": name, "value": data} for (name, _), data in zip(shown, header_values, strict=True)],
-        "truncated": shown != pairs or any(part and part["truncated"] for part in (key, value, *header_values)),
-    }
+    headers = [{"name": name, "value": describe_bytes(data, whole)} for name, data in shown]
+    key = str(record.key).encode() if isinstance(record.key, (str, int)) else record.key
+    parts = {"key": key} | ({"rescued_value": record.rescued_value} if typed else {"value": record.value})
+    described: dict[str, Any] = {name: describe_bytes(data, whole) for name, data in parts.items()}
+    contents = (*described.values(), *(header["value"] for header in headers))
+    truncated = shown != pairs or any(content and content["truncated"] for content in contents)
+    if typed:
+        described["rescued_error"] = record.rescued_error and record.rescued_error[: None if whole else PREVIEW_BYTES]
+        if record.value is None:
+            described["row"] = None
+        elif whole:
+            described["row"] = {name: _exact_cell(value) for name, value in record.value.items()}
+            described["pretty"] = _indent(encode_json(record.value))
+        else:
+            cells = {name: preview_cell(value) for name, value in record.value.items()}
+            described["row"] = {name: cell for name, (cell, _) in cells.items()}
+            truncated = truncated or any(cut for _, cut in cells.values())
+    position = {"partition": record.partition, "offset": record.offset, "timestamp": record.timestamp}
+    return {**position, **described, "headers": headers, "truncated": truncated}
 
 
-def _describe_bytes(data: bytes | None, whole: bool) -> dict[str, Any] | None:
+def describe_bytes(data: bytes | None, whole: bool = False) -> dict[str, Any] | None:
+    """Returns the format, the size and the text of bytes. Unless `whole` is set, a long text is truncated."""
     if data is None:
         return None
     kind = _detect_format(data)

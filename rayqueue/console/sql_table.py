@@ -12,48 +12,82 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
+from rayqueue.client.values.record_layout import KEY
 from rayqueue.console.records import OFFSET, PARTITION, TIMESTAMP, StorageLayout
 from rayqueue.format.column_types import UUID, ColumnType, children_of, with_children, with_fields
 from rayqueue.format.json_columns import JsonRows
 
 _METADATA_COLUMNS = {PARTITION: "partition", OFFSET: "offset", TIMESTAMP: "timestamp"}
+_SYSTEM_COLUMNS = ("key", "headers", "tombstone", "rescued_value", "rescued_error")
+
+# Most keys and values are text or JSON. The text columns are null where the bytes are not UTF-8.
+_HEADER_TEXT = "lambda h: {name: h.key, value: try(decode(h.value))}"
+_UNTYPED_SELECT_LIST = f"""
+    "partition", "offset", "timestamp", try(decode(key)) AS key, try(decode(value)) AS value,
+    list_transform(headers, {_HEADER_TEXT}) AS headers, key AS key_bytes, value AS value_bytes
+"""
 
 
 class SqlTable:
     """Converts the batches of a topic for DuckDB.
 
     Attributes:
-        schema: The partition, the offset and the timestamp, followed by the topic's columns.
+        schema: The partition, the offset and the timestamp, followed by the topic's columns and, for a typed topic,
+            the system columns.
+        select_list: The SQL expressions for the columns that a query sees.
         notes: One sentence for each column or field that has another name or type than in the topic.
     """
 
     def __init__(self, layout: StorageLayout) -> None:
         self.notes: list[str] = []
-        self._columns = layout.declared
+        stored = layout.table_schema
+        self._sources = [*(stored.names[position] for position in _METADATA_COLUMNS), *layout.declared]
         if layout.typed:
             fields = self._fields(list(layout.declared.values()), "")
         else:
-            # A record can repeat the name of a header, but DuckDB rejects a map with a repeated key.
-            fields = [
-                field.with_type(pa.list_(field.type.field(0))) if pa.types.is_map(field.type) else field
-                for field in (column.storage_field for column in layout.declared.values())
-            ]
-        taken = {_fold(name) for name in (*layout.declared, *(field.name for field in fields))}
-        metadata = []
-        for position, plain_name in _METADATA_COLUMNS.items():
-            name = plain_name
-            while _fold(name) in taken:
-                name = f"_{name}"
-            if name != plain_name:
-                self.notes.append(f"The record's {plain_name} is named {name!r}.")
-            metadata.append(layout.table_schema.field(position).with_name(name))
-        self.schema = pa.schema([*metadata, *fields])
+            fields = [_with_header_list(column.storage_field) for column in layout.declared.values()]
+        self._taken = {_fold(name) for name in (*layout.declared, *(field.name for field in fields))}
+        metadata = [stored.field(at).with_name(self._free_name(name)) for at, name in _METADATA_COLUMNS.items()]
+        if not layout.typed:
+            self.schema = pa.schema([*metadata, *fields])
+            self.select_list = _UNTYPED_SELECT_LIST
+            return
+        self._sources += stored.names[KEY:]
+        system = [
+            _with_header_list(field).with_name(self._free_name(name))
+            for field, name in zip(list(stored)[KEY:], _SYSTEM_COLUMNS, strict=True)
+        ]
+        self.schema = pa.schema([*metadata, *fields, *system])
+        key, headers, _, value, error = (quote(field.name) for field in system)
+        key_text = f"try(decode({key}))"
+        if (column := layout.declared.get(layout.key_column)) and (
+            column.extension == UUID or pa.types.is_integer(column.storage)
+        ):
+            name = quote(fields[list(layout.declared).index(layout.key_column)].name)
+            key_text = f"CASE WHEN {error} IS NULL THEN {name}::VARCHAR ELSE {key_text} END"
+        self.select_list = f"""
+            * REPLACE (
+                {key_text} AS {key}, list_transform({headers}, {_HEADER_TEXT}) AS {headers},
+                try(decode({value})) AS {value}
+            ),
+            {key} AS {self._free_name("key_bytes")}, {value} AS {self._free_name("rescued_bytes")}
+        """
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Converts a batch with the layout's `table_schema` to `schema`."""
-        kinds = self.schema.types[len(_METADATA_COLUMNS) :]
-        arrays = [_convert(batch.column(name), kind) for name, kind in zip(self._columns, kinds, strict=True)]
-        return pa.RecordBatch.from_arrays([*map(batch.column, _METADATA_COLUMNS), *arrays], schema=self.schema)
+        arrays = [
+            _convert(batch.column(name), kind) for name, kind in zip(self._sources, self.schema.types, strict=True)
+        ]
+        return pa.RecordBatch.from_arrays(arrays, schema=self.schema)
+
+    def _free_name(self, plain_name: str) -> str:
+        """Returns the name for a part of the record, with underscores if one of the topic's columns has that name."""
+        name = plain_name
+        while _fold(name) in self._taken:
+            name = f"_{name}"
+        if name != plain_name:
+            self.notes.append(f"The record's {plain_name} is named {name!r}.")
+        return name
 
     def _fields(self, columns: Sequence[ColumnType], prefix: str) -> list[pa.Field]:
         """Returns the fields for the columns of a table or the fields of a struct."""
@@ -82,6 +116,16 @@ class SqlTable:
             self.notes.append(f"{path!r} is a number of nanoseconds, because DuckDB's intervals have microseconds.")
             return field.with_type(pa.int64())
         return field
+
+
+def quote(name: str) -> str:
+    """Returns a name as a SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _with_header_list(field: pa.Field) -> pa.Field:
+    """Turns headers into a list. A record can repeat the name of a header, but DuckDB rejects such a map."""
+    return field.with_type(pa.list_(field.type.field(0))) if pa.types.is_map(field.type) else field
 
 
 def _convert(array: pa.Array, kind: pa.DataType) -> pa.Array:

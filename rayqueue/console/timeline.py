@@ -11,7 +11,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, GroupDescription, GroupMember
+from rayqueue.client.admin.schema_changes import describe_versions
 from rayqueue.console.sample import Sample
+from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.protocol.controller import DrainReason
 from rayqueue.server.coordination.metadata import (
     NO_LEADER,
@@ -19,6 +21,7 @@ from rayqueue.server.coordination.metadata import (
     PartitionRecord,
     Record,
     RemoveTopicRecord,
+    SchemaRecord,
     TopicRecord,
 )
 
@@ -40,7 +43,7 @@ class Event:
     """An entry of the timeline.
 
     Attributes:
-        kind: "election", "isr", "broker", "rebalance", "topic" or "coordinator".
+        kind: "election", "isr", "broker", "rebalance", "topic", "schema" or "coordinator".
         severity: "info", "warning" or "error".
         message: One or two sentences. They contain names that clients have chosen.
         topic: The topic that the event concerns, if it is only one.
@@ -76,7 +79,7 @@ class Timeline:
         self._pending: dict[_Change, tuple[int, list[_Subject]]] = {}
         # The previous state.
         self._has_metadata = False
-        self._topics: dict[bytes, tuple[str, list[PartitionRecord]]] = {}
+        self._topics: dict[bytes, tuple[str, list[PartitionRecord], int]] = {}  # The last item is the schema version.
         self._processes: dict[str, tuple[str, bool]] = {}  # The incarnation and whether it is fenced, by description.
         self._drains: dict[int, DrainReason | None] = {}
         self._groups: dict[str, GroupDescription] | None = None
@@ -98,7 +101,7 @@ class Timeline:
         if is_snapshot:
             topic_ids: Iterable[bytes] = {*self._topics, *state.topics_by_id}
         else:
-            types = (TopicRecord, PartitionRecord, RemoveTopicRecord)
+            types = (TopicRecord, PartitionRecord, RemoveTopicRecord, SchemaRecord)
             topic_ids = dict.fromkeys(record.topic_id for record in records if isinstance(record, types))
         changes: list[tuple[_Change, _Subject | None]] = [(one, None) for one in self._compare_processes(state)]
         for topic_id in topic_ids:
@@ -116,7 +119,7 @@ class Timeline:
             # The user's own topics are named first.
             unique = sorted(set(subjects), key=lambda subject: (subject[0].startswith(INTERNAL_PREFIX), subject))
             names = _enumerate([topic if number is None else f"{topic}-{number}" for topic, number in unique])
-            noun = ("topic" if change.kind == "topic" else "partition") + ("s" if len(unique) > 1 else "")
+            noun = ("topic" if change.kind in ("topic", "schema") else "partition") + ("s" if len(unique) > 1 else "")
             message = change.template.format(f"{noun} {names}")
             topics = {topic for topic, _ in unique}
             topic = topics.pop() if len(topics) == 1 else None
@@ -147,17 +150,20 @@ class Timeline:
         self._processes, self._drains = processes, drains
 
     def _compare_topic(self, state: ClusterState, topic_id: bytes) -> Iterable[tuple[_Change, _Subject]]:
-        name, old_partitions = self._topics.pop(topic_id, ("", []))
+        name, old_partitions, old_version = self._topics.pop(topic_id, ("", [], 0))
         topic = state.topics_by_id.get(topic_id)
         if topic is None:
             if name:
                 yield _Change("topic", "info", "Deleted {}."), (name, None)
             return
-        self._topics[topic_id] = topic.name, list(topic.partitions)
+        self._topics[topic_id] = topic.name, list(topic.partitions), topic.schema.version
         if not name:
             yield _Change("topic", "info", "Created {}."), (topic.name, None)
         elif len(topic.partitions) > len(old_partitions):
             yield _Change("topic", "info", "Added partitions to {}."), (name, None)
+        if name and topic.schema.version > old_version:
+            for change in _describe_schema_changes(topic.schema, old_version):
+                yield change, (name, None)
         for old, new in zip(old_partitions, topic.partitions, strict=False):
             if old is not new:
                 for change in _compare_partition(old, new):
@@ -188,6 +194,15 @@ class Timeline:
             self._groups = groups
         elif self._groups is not None:
             self._groups |= groups
+
+
+def _describe_schema_changes(definition: SchemaDefinition, old_version: int) -> Iterable[_Change]:
+    for version in describe_versions(definition)[old_version:]:
+        sentences = [_shorten(change, 2 * MAX_NAME_CHARACTERS) for change in version.changes[:MAX_NAMES]]
+        if len(version.changes) > MAX_NAMES:
+            sentences.append(f"It has {len(version.changes):,} changes in total.")
+        details = " ".join(sentences).replace("{", "{{").replace("}", "}}")
+        yield _Change("schema", "info", f"{{}} has schema version {version.version}. {details}")
 
 
 def _compare_partition(old: PartitionRecord, new: PartitionRecord) -> Iterable[_Change]:
@@ -237,11 +252,13 @@ def _member_name(member: GroupMember) -> str:
     return member.instance_id or member.client_id or member.member_id
 
 
+def _shorten(text: str, characters: int) -> str:
+    return text if len(text) <= characters else f"{text[:characters]}…"
+
+
 def _enumerate(names: list[str]) -> str:
     """Formats names as in "a, b and c" or "a, b, c and 7 more"."""
-    shown = [
-        name if len(name) <= MAX_NAME_CHARACTERS else f"{name[:MAX_NAME_CHARACTERS]}…" for name in names[:MAX_NAMES]
-    ]
+    shown = [_shorten(name, MAX_NAME_CHARACTERS) for name in names[:MAX_NAMES]]
     if len(names) > MAX_NAMES:
         shown.append(f"{len(names) - MAX_NAMES:,} more")
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)

@@ -24,9 +24,9 @@ from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
 from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
+from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
 from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
-from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import field_tree
 from rayqueue.format.type_text import parse_schema
 from rayqueue.health.status import PartitionStatus
@@ -245,10 +245,9 @@ async def describe_topic(request: web.Request) -> web.Response:
         {
             **_summarize_topic(topic),
             "key_column": topic.info.key_column,
-            "columns": [
-                {"name": field.name, "type": str(ColumnType(field)), "nullable": field.nullable}
-                for field in (field_tree(topic.info.schema).columns() if topic.info.typed else ())
-            ],
+            "schema_version": topic.info.schema.version,
+            "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",
+            "columns": describe_columns(field_tree(topic.info.schema).columns()) if topic.info.typed else [],
             "settings": list(describe_topic_config(topic.info).values()),
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
             "history": sampler.history.topic(name),

@@ -75,7 +75,6 @@ def test_typed_topic(cli, env):
     cli("topic", "create", source, "--schema", "id:string,delay:double,day:date32", "--key-column", "id")
     cli("topic", "produce", source, input='{"id": "a", "delay": 1.5, "day": "2013-01-01"}\n{"id": "b"}\n')
     cli("topic", "produce", source, input='{"id": "c", "delay": "late"}', status=FAILURE)
-    cli("topic", "produce", source, "-k", "c", input='{"id": "c"}', status=USAGE_ERROR)
     assert cli.lines("topic", "consume", source, "-e", "-f", r"%k\n") == ["a", "b"]
 
     copy = env.topic(2, schema=env.admin.describe_topic(source).schema, key_column="id")

@@ -184,6 +184,64 @@ def test_test_message_is_produced_and_new_ones_are_tailed(env, page):
     expect(page.locator("tbody tr")).to_contain_text(["fresh"])
 
 
+def test_schema_is_changed_after_a_preview_while_a_tail_runs(env, page, open_page):
+    topic = env.topic(schema=RIDES.schema)
+    tail = open_page(env.cluster)
+    tail.goto(f"/messages?topic={topic}&tail=true")
+    expect(tail.get_by_text("Waiting for new messages")).to_be_visible()
+    env.default_producer.produce(topic, {"city": "Oslo", "km": 3}, b"first").result(TIMEOUT)
+    expect(tail.locator("tbody tr")).to_contain_text(["Oslo"])
+
+    page.goto(f"/topics/{topic}?tab=schema")
+    click(page, "Change schema")
+    page.get_by_label("Operation").select_option("rename")
+    page.get_by_label("Field").fill("city")
+    page.get_by_label("Type or new name").fill("town")
+    click(page, "Add another change")
+    page.get_by_label("Operation").last.select_option("drop")
+    page.get_by_label("Field").last.fill("kms")
+    click(page, "Preview")
+    expect(page.get_by_role("alert")).to_contain_text("kms")
+    page.get_by_label("Field").last.fill("km")
+    click(page, "Preview")
+    expect(page.get_by_role("dialog", name="Preview of version 2")).to_contain_text("Dropped km")
+    assert env.admin.describe_topic(topic).schema_version == 1
+    click(page, "Apply and drop fields")
+    expect(page.get_by_role("heading", name="Version 2 of 2")).to_be_visible()
+    click(page, "Version 1")
+    expect(page.get_by_role("row", name="km int64")).to_be_visible()
+
+    page.goto(f"/messages?topic={topic}")
+    click(page, "Produce message")
+    page.get_by_role("dialog").get_by_label("Key").fill("second")
+    page.get_by_label("Send a tombstone").check()
+    click(page, "Produce")
+    expect(page.get_by_role("dialog")).to_contain_text("This record has no value")
+    expect(tail.locator("th")).to_have_text(["Partition", "Offset", "Time", "Key", "town", "id", "Headers"])
+    expect(tail.locator("tbody tr")).to_contain_text([re.compile("tombstone.*second"), re.compile("first.*Oslo")])
+
+
+def test_fields_of_rescued_records_are_added(env, page):
+    topic = env.topic(schema=RIDES.schema, config={"schema.validation": "lenient"})
+    values = [json.dumps(row) for row in ({"tip": 1.5}, {"tip": 2.5}, {"tip": 3.5, HOSTILE: 1})]
+    env.write_table(topic, pa.table({"rescued_value": values, "rescued_error": ["No tip.", "No tip.", HOSTILE]}))
+    page.goto(f"/topics/{topic}")
+    click(page, "Rescued records")
+    expect(page.get_by_role("row", name="No tip. 2")).to_be_visible()
+    click(page, "Add fields")
+    click(page, "Preview")
+    click(page, "Apply")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    expect(page.get_by_role("row", name="tip 3 of 3")).to_have_count(0)
+    assert env.admin.describe_topic(topic).schema == RIDES.schema.append(pa.field("tip", pa.float64()))
+
+    page.get_by_role("link", name="No tip.").click()
+    expect(page.locator("tbody .badge")).to_have_text(["rescued"] * 2)
+    click(page, "1")
+    expect(page.get_by_role("dialog")).to_contain_text('"tip": 2.5')
+    assert page.evaluate("window.attacked") is None
+
+
 def test_hostile_text_is_shown_and_never_run(env, page):
     untyped, typed = env.topic(), env.topic(schema=pa.schema({HOSTILE: pa.string()}))
     env.default_producer.produce(untyped, HOSTILE.encode(), key=HOSTILE.encode(), headers={HOSTILE: HOSTILE}).result(

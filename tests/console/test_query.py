@@ -69,6 +69,9 @@ def test_query_over_a_filtered_range(cluster: InProcessCluster) -> None:
 def test_read_only_console_allows_queries_but_no_writes(cluster: InProcessCluster) -> None:
     api = Api(cluster.console_url, "secret")
     assert api.post("/api/topics/raw/messages", {}).error == (403, "Forbidden")
+    for path in ("schema", "schema/preview"):
+        assert api.post(f"/api/topics/sales/{path}", {}).error == (403, "Forbidden")
+    assert api.get("/api/topics/sales/schema").status == api.get("/api/topics/sales/rescued").status == 200
     assert api.post("/api/topics/raw/query", {}).error == (400, "ConfigError")
 
 

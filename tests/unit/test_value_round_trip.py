@@ -15,13 +15,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rayqueue.cli.formatting import format_json, table_records
-from rayqueue.cli.json_input import parse_rows
 from rayqueue.client.values.coercion import RowValidator, TableConverter
+from rayqueue.client.values.printed_records import format_json
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import leaf_types
 from tests.schemas import typed_schema
+from tests.unit.cli.support import parse_lines, print_rows
 
 
 def integers(low: int, high: int) -> st.SearchStrategy[int]:
@@ -164,12 +164,7 @@ def as_frame(column: pa.Array, schema: LogSchema) -> pa.Array:
 
 
 def as_json(column: pa.Array, schema: LogSchema) -> pa.Array:
-    zeros = [0] * len(column)
-    table = pa.table(
-        {"topic": ["t"] * len(column), "partition": zeros, "offset": zeros, "timestamp": zeros, "x": column}
-    )
-    printed = b"".join(map(format_json, table_records(table, lambda _: "")))
-    return batch_of(parse_rows(printed, pa.schema([schema.stored().field("x")]), 1), schema)
+    return batch_of(parse_lines(print_rows(pa.table({"x": column}), format_json), schema), schema)
 
 
 def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:

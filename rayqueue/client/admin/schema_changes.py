@@ -60,6 +60,11 @@ class SchemaVersion:
         """The columns in this version."""
         return resolved_columns(self._definition)
 
+    @property
+    def opaque_columns(self) -> pa.Schema:
+        """The columns with their extension types as field metadata. Unlike `schema`, this runs no deserializer."""
+        return field_tree(self._definition).columns()
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON. The schema becomes a dict from column name to type."""
         return {

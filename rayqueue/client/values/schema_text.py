@@ -7,6 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.client.values.record_layout import topic_columns
 from rayqueue.client.values.tables import LEADING_COLUMNS, pandas_field
 from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
@@ -81,6 +82,8 @@ def _user_columns(schema: pa.Schema) -> pa.Schema | None:
 
     In a file from another source, a column such as `offset` or `timestamp` is user data, so it is kept.
     """
+    if (columns := topic_columns(schema)) is not None:
+        return columns
     names = schema.names
     if set(names) - set(MetadataColumns.for_columns(()).computed) == set(DEFAULT_SCHEMA.names):
         return None

@@ -110,6 +110,7 @@ class SegmentReport:
         path: The data file, or the log's directory if it has no segment.
         size: The size of the data file, in bytes.
         closed: Whether the segment can no longer be appended to.
+        schema_version: The schema version of the batches, or 0 if the topic is untyped or no batch is valid.
     """
 
     path: str
@@ -119,6 +120,7 @@ class SegmentReport:
     records: int = 0
     size: int = 0
     closed: bool = False
+    schema_version: int = 0
     problems: list[Problem] = field(default_factory=list)
 
 
@@ -312,6 +314,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
     for row in segment.corrupt_rows:
         report.problems.append(Problem(segment.index_path, row * ENTRY_SIZE, -1, f"index entry {row} is corrupt"))
     end, in_sequence = 0, True
+    layout: BatchLayout | None = None
     for item in segment.walk():
         offset, entry = report.next_offset, segment.entries.get(item.position)
         if isinstance(item, Problem) or not item.valid:
@@ -322,7 +325,10 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
             end, in_sequence = max(end, item.position + 1), entry is not None
             continue
         header, rows = item.batch.header, _decode(item.batch, segment.schema)
+        layout = header.layout if layout is None else layout
+        report.schema_version = layout.schema_version
         checks = (
+            (header.layout != layout, "the batch has another schema version or other columns than its segment"),
             (in_sequence and header.base_offset != offset, f"the batch starts at offset {header.base_offset}"),
             (rows is None and segment.schema is not None, "the batch does not match the segment's schema"),
             (entry is not None and [entry] != parse_entries(item.entry()), "the batch does not match its index entry"),

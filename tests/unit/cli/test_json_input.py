@@ -6,9 +6,11 @@ import decimal
 import pyarrow as pa
 import pytest
 
-from rayqueue.cli.formatting import compile_format, format_json, table_records
-from rayqueue.cli.json_input import parse_rows
-from rayqueue.errors import SchemaMismatch
+from rayqueue.cli.formatting import compile_format
+from rayqueue.client.values.printed_records import format_json
+from rayqueue.format.json_columns import InvalidJson
+from tests.schemas import typed_schema
+from tests.unit.cli.support import parse_lines, print_rows
 
 SCHEMA = pa.schema([("carrier", pa.string()), ("delay", pa.float64())])
 UTC = datetime.UTC
@@ -47,11 +49,8 @@ VALUES = [
 def test_printed_values_are_parsed_back_equal(formatter, name):
     for data_type, value in VALUES:
         table = pa.table({name: pa.array([value, None], data_type)})
-        records = pa.table(
-            {"topic": ["t", "t"], "partition": [0, 0], "offset": [0, 1], "timestamp": [0, 0], name: table[name]}
-        )
-        printed = b"".join(map(formatter, table_records(records, lambda _: "")))
-        assert parse_rows(printed, table.schema, 1).select([name]).equals(table), printed
+        printed = print_rows(table, formatter)
+        assert parse_lines(printed, typed_schema(table.schema)).select([name]).equals(table), printed
 
 
 @pytest.mark.parametrize(
@@ -67,7 +66,7 @@ def test_printed_values_are_parsed_back_equal(formatter, name):
     ],
 )
 def test_accepted_values(text, data_type, expected):
-    table = parse_rows(b'{"x":%s}\n{}' % text, pa.schema([("x", data_type)]), 1)
+    table = parse_lines(b'{"x":%s}\n{}' % text, typed_schema([("x", data_type)]))
     assert table["x"].to_pylist() == [expected, None]
 
 
@@ -90,9 +89,10 @@ def test_accepted_values(text, data_type, expected):
         (b'"PT0.0000001S"', pa.duration("us")),
     ],
 )
-def test_values_that_would_change_are_rejected_with_their_line_number(text, data_type):
-    with pytest.raises(SchemaMismatch, match="4712"):
-        parse_rows(b'{}\n{"x":%s}' % text, pa.schema([("x", data_type)]), 4711)
+def test_values_that_would_change_are_rejected_with_their_position(text, data_type):
+    with pytest.raises(InvalidJson) as raised:
+        parse_lines(b'{}\n{"x":%s}' % text, typed_schema([("x", data_type)]))
+    assert raised.value.index == 1
 
 
 @pytest.mark.parametrize(
@@ -103,28 +103,25 @@ def test_values_that_would_change_are_rejected_with_their_line_number(text, data
         (b"[1]", ""),
         (b'{"delay":1} {"delay":2}', ""),
         (b'{"dealy":1}', ""),
-        (b'{"timestamp":1}\n{}', ""),
         (b'{"key":"UA","value":{"carrier":"AA"}}', "carrier"),
-        (b'{"key":"UA","value":{"delay":1}}', ""),
         (b'{"key":"UA","value":"text"}', "carrier"),
-        (b'{"value":{"delay":1},"headers":[["a","b"]]}', ""),
     ],
 )
 def test_invalid_lines_are_rejected(line, key_column):
-    with pytest.raises(SchemaMismatch):
-        parse_rows(line, SCHEMA, 1, key_column)
+    with pytest.raises(InvalidJson):
+        parse_lines(line, typed_schema(SCHEMA, key_column))
 
 
 def test_required_column_must_be_present():
-    with pytest.raises(SchemaMismatch):
-        parse_rows(b'{"id":1}\n{}\n', pa.schema([pa.field("id", pa.int64(), nullable=False)]), 1)
+    with pytest.raises(InvalidJson):
+        parse_lines(b'{"id":1}\n{}\n', typed_schema([pa.field("id", pa.int64(), nullable=False)]))
 
 
 def test_record_key_fills_the_key_column():
-    table = parse_rows(b'{"key":"UA","value":{"delay":1}}', SCHEMA, 1, "carrier")
-    assert table.to_pylist() == [{"carrier": "UA", "delay": 1.0}]
+    table = parse_lines(b'{"key":"UA","value":{"delay":1}}', typed_schema(SCHEMA, "carrier"))
+    assert table.to_pylist() == [{"carrier": "UA", "delay": 1.0, "timestamp": None}]
 
 
 def test_record_timestamps_are_truncated_to_milliseconds():
-    table = parse_rows(b'{"timestamp":"1970-01-01T01:00:00.001999+01:00"}\n\n{"timestamp":1.5}', SCHEMA, 1)
+    table = parse_lines(b'{"timestamp":"1970-01-01T01:00:00.001999+01:00"}\n\n{"timestamp":1.5}', typed_schema(SCHEMA))
     assert table["timestamp"].cast(pa.int64()).to_pylist() == [1, 1]

@@ -136,7 +136,7 @@ export const closeButton = (text = "Cancel") => button(text, (event) => event.ta
  *
  * @param {Function} submit An async function that receives the values of the fields.
  */
-export function openForm({ title, fields, action, danger, submit }) {
+export function openForm({ title, fields, action, danger, wide, submit }) {
   const errors = h("div");
   const confirm = h(danger ? "button.danger" : "button.primary", action);
   const onsubmit = async (values) => {
@@ -155,6 +155,7 @@ export function openForm({ title, fields, action, danger, submit }) {
     title,
     form("form.stack", onsubmit, fields, errors, h("div.actions", closeButton(), confirm)),
   );
+  dialog.classList.toggle("wide", !!wide);
 }
 
 /**
@@ -212,3 +213,9 @@ export const nullCell = () => h("span.null", "null");
 
 /** Returns the content of a table cell for the value of a column. */
 export const valueCell = (value) => (value == null ? nullCell() : h("span.clip", format.cell(value)));
+
+/** Returns the content of a table cell for a key or a value in bytes. */
+export const bytesCell = (data) =>
+  data === null
+    ? nullCell()
+    : h("code.clip", data.format === "binary" && h("span.null", "0x"), data.text, data.truncated && "…");

@@ -2,7 +2,9 @@
 
 import { get, request, stream, topicPath, url } from "../api.js";
 import {
+  badge,
   button,
+  bytesCell,
   card,
   closeButton,
   empty,
@@ -111,25 +113,22 @@ function parseFilter(text) {
 
 function conditionRow(topic, { field: kind = "text", name = "", op = "contains", value = "" }) {
   const columns = topic.columns.map((column) => [`column:${column.name}`, column.name]);
-  const key = topic.key_column ? [["key", "Key"]] : [];
-  const targets = topic.typed
-    ? [["text", "Anywhere"], ...key, ...columns, ["column", "Nested field"]]
-    : [
-        ["text", "Anywhere"],
-        ["key", "Key"],
-        ["value", "Value"],
-        ["header", "Header"],
-      ];
+  const targets = [
+    ["text", "Anywhere"],
+    ["key", "Key"],
+    ["value", "Value"],
+    ["header", "Header"],
+    ...(topic.typed ? [["rescued", "Reason for rescue"], ...columns, ["column", "Nested field"]] : []),
+  ];
   const target = kind === "column" && columns.some(([, label]) => label === name) ? `column:${name}` : kind;
   const needsName = (choice) => choice === "header" || choice === "column";
-  const label = topic.typed ? "Path, such as address.city" : "Header name";
-  const nameInput = input("name", {
-    value: needsName(target) && name,
-    placeholder: label,
-    "aria-label": label,
-    hidden: !needsName(target),
-  });
-  const onchange = (event) => (nameInput.hidden = !needsName(event.target.value));
+  const nameInput = input("name", { value: needsName(target) && name });
+  function showName(choice) {
+    const label = choice === "column" ? "Path, such as address.city" : "Header name";
+    Object.assign(nameInput, { placeholder: label, ariaLabel: label, hidden: !needsName(choice) });
+  }
+  showName(target);
+  const onchange = (event) => showName(event.target.value);
   return h(
     "div.condition",
     select("target", targets, target, { "aria-label": "Filter by", onchange }),
@@ -147,69 +146,106 @@ function readCondition(row) {
 
 // The results
 
-const bytesCell = (data) =>
-  data === null
-    ? nullCell()
-    : h("code.clip", data.format === "binary" && h("span.null", "0x"), data.text, data.truncated && "…");
-
-function recordColumns(topic) {
+function recordColumns(topic, layout) {
   const open = ({ partition, offset }) =>
     button(String(offset), () => showRecord(topic, `${partition}/${offset}`), "link");
+  const marks = (record) => [
+    record.row === null && badge("tombstone"),
+    record.rescued_error != null && h("span", { title: record.rescued_error }, badge("rescued", "warning")),
+  ];
   const position = [
     { title: "Partition", numeric: true, cell: (record) => record.partition },
     { title: "Offset", numeric: true, cell: open },
-    { title: "Time", cell: (record) => h("span.clip", format.timestamp(record.timestamp)) },
+    { title: "Time", cell: (record) => h("span.clip", format.timestamp(record.timestamp), marks(record)) },
+    { title: "Key", cell: (record) => bytesCell(record.key) },
   ];
-  if (topic.typed) {
-    const column = ({ name, type }) => ({
-      title: name,
-      numeric: format.isNumeric(type),
-      cell: (record) => valueCell(record.row[name]),
-    });
-    return [...position, ...topic.columns.map(column)];
-  }
+  const column = ({ id, name, type }) => ({
+    title: name,
+    numeric: format.isNumeric(type),
+    cell: (record) => record.row && valueCell(record.cells.get(id)),
+  });
+  const value = { title: "Value", cell: (record) => bytesCell(record.value) };
   const headers = (record) => record.headers.map(({ name, value }) => `${name}=${value?.text ?? "null"}`).join(", ");
   return [
     ...position,
-    { title: "Key", cell: (record) => bytesCell(record.key) },
-    { title: "Value", cell: (record) => bytesCell(record.value) },
+    ...(layout.typed ? layout.columns.map(column) : [value]),
     { title: "Headers", cell: (record) => h("code.clip", headers(record)) },
   ];
 }
 
-/** Returns a table to which rows can be added, with a status line and a place for messages. */
-function results(topic) {
-  const columns = recordColumns(topic);
-  const grid = table(columns, []);
-  const parts = {
-    body: grid.querySelector("tbody"),
-    status: h("span", { role: "status" }),
-    actions: h("div.actions"),
-    message: h("div"),
-  };
-  const rows = (records) => records.map((record) => tableRow(columns, record));
-  return { ...parts, rows, element: [grid, parts.message, h("div.table-footer", parts.status, parts.actions)] };
+/** A table to which records can be added, with a status line and a place for messages. */
+class Results {
+  status = h("span", { role: "status" });
+  actions = h("div.actions");
+  message = h("div");
+  #grid = h("div");
+  element = [this.#grid, this.message, h("div.table-footer", this.status, this.actions)];
+  #records = [];
+  #topic;
+  #layout;
+  #columns;
+
+  constructor(topic) {
+    this.#topic = topic;
+  }
+
+  get length() {
+    return this.#records.length;
+  }
+
+  /** Sets the columns of the following records. The records that are already shown follow them by field id. */
+  setLayout(layout) {
+    if (JSON.stringify(layout.columns) === JSON.stringify(this.#layout?.columns)) return;
+    this.#layout = layout;
+    this.#columns = recordColumns(this.#topic, layout);
+    fill(this.#grid, table(this.#columns, this.#records));
+  }
+
+  append(records) {
+    this.#records.push(...records);
+    this.#body.append(...this.#rows(records));
+  }
+
+  /** Inserts records at the top, and removes the last rows beyond a limit. */
+  prepend(records, limit) {
+    this.#records = [...records, ...this.#records].slice(0, limit);
+    this.#body.prepend(...this.#rows(records));
+    while (this.#body.children.length > limit) this.#body.lastChild.remove();
+  }
+
+  get #body() {
+    return this.#grid.querySelector("tbody");
+  }
+
+  #rows(records) {
+    return records.map((record) => {
+      record.cells = new Map(this.#layout.columns.map(({ id, name }) => [id, record.row?.[name]]));
+      return tableRow(this.#columns, record);
+    });
+  }
 }
 
 function browse(topic, selection, signal) {
-  const { body, status, actions, message, rows, element } = results(topic);
+  const results = new Results(topic);
+  const { status, actions, message } = results;
 
   function load(cursor) {
     const stop = new AbortController();
-    const rowsBefore = body.children.length;
+    const rowsBefore = results.length;
     fill(message);
     const finish = (text, next) => {
       status.textContent = text;
       fill(actions, next && button("Load more", () => load(next)));
     };
-    const shown = () => format.count(body.children.length, "message");
+    const shown = () => format.count(results.length, "message");
     const listeners = {
-      records: (records) => body.append(...rows(records)),
+      start: (layout) => results.setLayout(layout),
+      records: (records) => results.append(records),
       progress: ({ scanned, total }) =>
         (status.textContent = `Searched ${format.number(scanned)} of ${format.count(total, "record")}…`),
       done({ cursor: next }) {
         finish(next ? `The first ${shown()}` : shown(), next);
-        if (body.children.length) return;
+        if (results.length) return;
         const isRestricted = Object.entries(selection).some(([name, value]) => value && name !== "order");
         fill(
           message,
@@ -219,7 +255,7 @@ function browse(topic, selection, signal) {
         );
       },
       failure(error) {
-        finish(shown(), body.children.length === rowsBefore && cursor); // A page without rows can be retried.
+        finish(shown(), results.length === rowsBefore && cursor); // A page without rows can be retried.
         fill(message, h("div.padded", errorBox(error)));
       },
     };
@@ -237,17 +273,21 @@ function browse(topic, selection, signal) {
   }
 
   load();
-  return element;
+  return results.element;
 }
 
 function tail(topic, { partition, filter }, signal) {
-  const { body, status, message, rows, element } = results(topic);
+  const results = new Results(topic);
+  const { status, message } = results;
   const listeners = {
-    start: () => fill(message, !body.children.length && empty("Waiting for new messages")),
+    start(layout) {
+      results.setLayout(layout);
+      fill(message, !results.length && empty("Waiting for new messages"));
+    },
+    schema: (layout) => results.setLayout(layout),
     records(records) {
       fill(message);
-      body.prepend(...rows(records).reverse());
-      while (body.children.length > MAX_TAIL_ROWS) body.lastChild.remove();
+      results.prepend(records.reverse(), MAX_TAIL_ROWS);
     },
     progress({ scanned, matched, skipped }) {
       const omitted = skipped ? ` ${format.number(skipped)} arrived too fast to show.` : "";
@@ -275,7 +315,7 @@ function tail(topic, { partition, filter }, signal) {
 
   document.addEventListener("visibilitychange", connect, { signal });
   connect();
-  return element;
+  return results.element;
 }
 
 // Dialogs
@@ -301,13 +341,14 @@ async function showRecord(topic, position) {
     );
   try {
     const record = await get(topicPath(topic.name, `/messages/${partition}/${offset}`));
-    const parts = topic.typed
-      ? part("Row", record)
-      : [
-          part("Key", record.key),
-          part("Value", record.value),
-          record.headers.map(({ name, value }) => part(`Header ${name}`, value)),
-        ];
+    const value = topic.typed ? record.row && record : record.value;
+    const parts = [
+      record.rescued_error != null && h("div.notice.warning", `This record was rescued. ${record.rescued_error}`),
+      part("Key", record.key),
+      record.rescued_value && part("Original value", record.rescued_value),
+      value ? part(topic.typed ? "Row" : "Value", value) : h("p", badge("tombstone"), " This record has no value."),
+      record.headers.map(({ name, value }) => part(`Header ${name}`, value)),
+    ];
     fill(content, h("p", format.timestamp(record.timestamp)), parts);
   } catch (error) {
     fill(content, errorBox(error));
@@ -318,21 +359,22 @@ function produce(topic) {
   const template = JSON.stringify(Object.fromEntries(topic.columns.map(({ name }) => [name, null])), null, 2);
   const value = h("textarea", { name: "value", rows: 8, spellcheck: "false" }, topic.typed && template);
   const partition = input("partition", { type: "number", min: 0, max: topic.partitions - 1, placeholder: "Automatic" });
+  const onchange = (event) => (value.disabled = event.target.checked);
   openForm({
     title: `Produce a message to ${topic.name}`,
     action: "Produce",
     fields: [
-      !topic.typed && field("Key", input("key"), "Optional."),
+      field("Key", input("key"), topic.key_column ? `Optional. It fills the column ${topic.key_column}.` : "Optional."),
       field(topic.typed ? "Row as JSON" : "Value", value),
-      !topic.typed &&
-        field("Headers", h("textarea", { name: "headers", rows: 2, placeholder: "name=value" }), "One per line."),
+      h("label.check", input("tombstone", { type: "checkbox", onchange }), "Send a tombstone"),
+      field("Headers", h("textarea", { name: "headers", rows: 2, placeholder: "name=value" }), "One per line."),
       field("Partition", partition),
     ],
     async submit(values) {
       const written = await request("POST", topicPath(topic.name, "/messages"), {
         key: values.key || null,
-        value: values.value,
-        headers: pairs(values.headers ?? "").map(([name, text]) => ({ name, value: text })),
+        value: values.tombstone ? null : values.value,
+        headers: pairs(values.headers).map(([name, text]) => ({ name, value: text })),
         partition: values.partition ? Number(values.partition) : null,
       });
       navigate(url("/messages", { topic: topic.name, record: `${written.partition}/${written.offset}` }));

@@ -4,8 +4,10 @@ import { request, session, topicPath, url } from "../api.js";
 import { trafficCharts } from "../chart.js";
 import {
   badge,
+  button,
   card,
   empty,
+  errorBox,
   field,
   input,
   link,
@@ -19,10 +21,11 @@ import {
   table,
   writeButton,
 } from "../components.js";
-import { h, patch } from "../dom.js";
+import { fill, h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { rejectionsCard } from "../rejections.js";
 import { groupUrl, navigate, parameters, topicUrl, update } from "../router.js";
+import { rescuedTab, schemaTab } from "./schema.js";
 
 const badges = (topic) => [
   topic.typed && badge("typed"),
@@ -105,19 +108,43 @@ function createTopic() {
 
 // One topic
 
+// `render` runs after every sample. `load` requests further data, so it runs only if the tab or the schema changes.
 const TABS = {
   partitions: { title: "Partitions", render: partitions },
   groups: { title: "Consumer groups", render: groups },
-  schema: { title: "Schema", render: schema },
+  schema: { title: "Schema", load: schemaTab },
+  rescued: { title: "Rescued records", load: rescuedTab, applies: (topic) => topic.lenient },
   settings: { title: "Settings", render: settings },
 };
 
 export function topicPage(name, signal) {
-  const [summary, details, actions] = [h("dl.stats"), h("div.stack"), h("div.actions")];
+  const [summary, actions, rejections] = [h("dl.stats"), h("div.actions"), h("div.optional")];
+  const [tabs, panel] = [h("div.tabs"), h("div")];
   const charts = trafficCharts(signal);
+  let shown, loading;
 
-  function render(topic) {
-    const current = Object.hasOwn(TABS, parameters().tab ?? "") ? parameters().tab : "partitions";
+  /** Shows a tab. `topic` is updated in place, so that a loaded tab has the latest figures when the user acts. */
+  const topic = {};
+  async function showTab(key, reload = false) {
+    const { render, load } = TABS[key];
+    const state = [key, topic.schema_version, parameters().version].join();
+    if (!render && state === shown && !reload) return;
+    if (state !== shown || reload) fill(panel, load && h("p.loading.padded", "Loading…"));
+    shown = state;
+    loading?.abort();
+    if (render) return patch(panel, render(topic));
+    const { signal: replaced } = (loading = new AbortController());
+    const again = () => showTab(key, true);
+    const content = await load(topic, AbortSignal.any([signal, replaced]), again).catch((error) =>
+      h("div.stack.padded", errorBox(error), h("div", button("Retry", again))),
+    );
+    if (!replaced.aborted) fill(panel, content);
+  }
+
+  function render(data) {
+    Object.assign(topic, data);
+    const available = Object.entries(TABS).filter(([, { applies }]) => applies?.(topic) ?? true);
+    const current = available.some(([key]) => key === parameters().tab) ? parameters().tab : "partitions";
     const tab = ([key, { title }]) =>
       h(
         "button.tab",
@@ -139,14 +166,15 @@ export function topicPage(name, signal) {
       stat("Consumed", format.rate(topic.records_out)),
       stat("Largest lag", format.number(topic.lag), format.count(topic.groups.length, "group")),
     );
-    const tabs = h("div.tabs", Object.entries(TABS).map(tab));
-    patch(details, rejectionsCard(topic.rejections), card(null, tabs, TABS[current].render(topic)));
+    patch(rejections, rejectionsCard(topic.rejections));
+    patch(tabs, available.map(tab));
+    showTab(current);
     charts.draw(topic.history);
   }
 
   return [
     pageHeader(name, { parent: link("/topics", "Topics"), actions }),
-    live(topicPath(name), render, [summary, charts.element, details], signal),
+    live(topicPath(name), render, [summary, charts.element, rejections, card(null, tabs, panel)], signal),
   ];
 }
 
@@ -186,18 +214,6 @@ function groups(topic) {
       { title: "Lag", numeric: true, cell: ({ lag }) => format.number(lag) },
     ],
     topic.groups,
-  );
-}
-
-function schema(topic) {
-  if (!topic.typed) return empty("This topic has no schema", "It stores the key, the value and the headers as bytes.");
-  return table(
-    [
-      { title: "Column", cell: ({ name }) => [name, name === topic.key_column && badge("key")] },
-      { title: "Type", cell: ({ type }) => h("code", type) },
-      { title: "Nullable", cell: ({ nullable }) => (nullable ? "Yes" : "No") },
-    ],
-    topic.columns,
   );
 }
 

@@ -1,0 +1,27 @@
+"""Prints and parses the records of a typed topic as the command line does, without a cluster."""
+
+from __future__ import annotations
+
+import pyarrow as pa
+
+from rayqueue.cli.formatting import Formatter
+from rayqueue.cli.produce import LineParser
+from rayqueue.client.values.json_records import RecordConverter
+from rayqueue.client.values.printed_records import table_records
+from rayqueue.client.values.record_layout import record_schema
+from rayqueue.format.log_schema import LogSchema, MetadataColumns
+
+
+def print_rows(rows: pa.Table, formatter: Formatter) -> bytes:
+    """Returns the output of `topic consume` for a table with the user's columns."""
+    count = rows.num_rows
+    zeros, nulls = [0] * count, [None] * count
+    schema = record_schema(rows.schema, MetadataColumns.for_columns(rows.column_names), "")
+    columns = [["t"] * count, zeros, zeros, zeros, *rows.columns, nulls, nulls, [False] * count, nulls, nulls]
+    return b"".join(map(formatter, table_records(pa.table(columns, schema=schema))))
+
+
+def parse_lines(lines: bytes, schema: LogSchema) -> pa.Table:
+    """Returns the table that `topic produce` sends."""
+    records = [record for _, record in LineParser(schema, False, None, None, [], None).parse(1, lines)]
+    return RecordConverter(schema).to_table(records)
