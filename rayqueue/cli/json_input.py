@@ -60,7 +60,7 @@ def parse_record(line: bytes, number: int, typed: bool) -> InputRecord:
         pairs = printed.headers.items() if isinstance(printed.headers, dict) else printed.headers or ()
         headers = [(name, _to_bytes(content)) for name, content in pairs]
         rescued_value = _to_bytes(printed.rescued_value)
-        if typed and memoryview(printed.value)[:1] == b"{":
+        if typed and _is_object(printed.value):
             value: bytes | None = bytes(printed.value)  # A column can have the name "base64".
         else:
             value = _to_bytes(printed.value) if typed or rescued_value is None else rescued_value
@@ -71,6 +71,10 @@ def parse_record(line: bytes, number: int, typed: bool) -> InputRecord:
             'Expected an object such as {"key": "k", "value": "v", "headers": {"name": "value"}}.'
         ) from None
     return InputRecord(value, key, headers, printed.partition, printed.timestamp, rescued_value, printed.rescued_error)
+
+
+def _is_object(raw: msgspec.Raw) -> bool:
+    return bytes(memoryview(raw)[:1]) == b"{"
 
 
 def _to_bytes(raw: msgspec.Raw) -> bytes | None:
@@ -93,7 +97,7 @@ def is_record(line: bytes, columns: Collection[str]) -> bool:
     fields = _record_fields(line)
     if fields is None:
         return False
-    other_fields, has_object = fields.keys() - columns, memoryview(fields["value"])[:1] == b"{"
+    other_fields, has_object = fields.keys() - columns, _is_object(fields["value"])
     if other_fields - {"value", "timestamp"}:
         return True
     if has_object and fields.keys() >= _ALWAYS_PRINTED and _decode_fields(fields["value"]).keys() >= _ALWAYS_PRINTED:
@@ -132,7 +136,7 @@ def read_samples(stream: IO[bytes]) -> dict[int, bytes]:
             raise SerializationError(f"Cannot read the array of samples: {reason}.") from None
         texts = (data.rpartition(b"\n")[0] if is_cut else data).split(b"\n")
 
-    samples = {}
+    samples: dict[int, bytes] = {}
     for number, text in enumerate(texts, start=1):
         if not text.strip():
             continue

@@ -116,7 +116,7 @@ def _describe_record(record: Record, typed: bool, whole: bool) -> dict[str, Any]
     """Describes the value of a typed topic as `row`, and any other as `value`. Both are null for a tombstone."""
     pairs: Sequence[tuple[str, bytes | None]] = record.headers or []
     shown = pairs if whole else [(name[:PREVIEW_BYTES], value) for name, value in pairs[:PREVIEW_HEADERS]]
-    headers = [{"name": name, "value": describe_bytes(data, whole)} for name, data in shown]
+    headers: list[dict[str, Any]] = [{"name": name, "value": describe_bytes(data, whole)} for name, data in shown]
     key = str(record.key).encode() if isinstance(record.key, (str, int)) else record.key
     parts = {"key": key} | ({"rescued_value": record.rescued_value} if typed else {"value": record.value})
     described: dict[str, Any] = {name: describe_bytes(data, whole) for name, data in parts.items()}

@@ -15,7 +15,6 @@ from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
 from aiohttp import web
-from msgspec.structs import astuple
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions
@@ -355,7 +354,7 @@ class TrafficMeter:
         rates = self._rates[process] = {}
         for topic_id, new in traffic.items():
             old = before.get(topic_id, zero)
-            pairs = zip(astuple(new), astuple(old), strict=True)
+            pairs = ((getattr(new, name), getattr(old, name)) for name in Rates._fields)
             rates[topic_id] = idle if new == old else Rates(*((after - earlier) / age_s for after, earlier in pairs))
 
     def rates(self, responses: Responses) -> dict[Process, dict[bytes, Rates]]:
