@@ -70,7 +70,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     """Print the records in the log files at PATH.
 
     The records of a typed topic have the columns of the schema version with which they are stored, which --json and
-    --batches show. If the topic has a key column, a key is printed only where the value does not contain it.
+    --batches show. If the topic has a key column, a key is printed only if the value does not contain it.
 
     Corrupt data is skipped and reported on standard error. The exit status is then 1.
 
@@ -107,7 +107,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
                 )
             if batches:
                 yield _format_batch(batch, as_json)
-            elif valid:
+            elif batch.rows is not None and batch.rows.num_rows:  # Compaction and salvage leave batches without rows.
                 yield from map(format_record, _batch_records(batch))
 
     output.binary_stdout().writelines(itertools.islice(lines(), count))
@@ -179,7 +179,14 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
 
 
 def _typed_records(leading: list[Any], stored: pa.Table, user_columns: int, header: BatchHeader) -> Iterator[Record]:
-    """Yield the records for the leading columns of a table and the stored columns, without their timestamps."""
+    """Yield the records of a typed batch.
+
+    Args:
+        leading: The topic, the partition, the offset and the timestamp of each record.
+        stored: The user's columns, followed by the optional system columns that the batch has.
+        user_columns: The number of the user's columns.
+        header: The header of the batch.
+    """
     import pyarrow as pa
 
     from rayqueue.client.values.printed_records import table_records
