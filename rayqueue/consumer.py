@@ -267,14 +267,16 @@ class Consumer:
         Args:
             max_records: The maximum number of rows. By default the table is limited to about 8 MB.
             timeout: The maximum time to wait for the first record, in seconds. `None` waits indefinitely.
-            columns: The columns to return, in this order. Other columns are not decoded.
+            columns: The columns to return, in this order. Other columns are not decoded. You can also select
+                `timestamp_type` and, in a typed topic, `key`, `headers`, `tombstone`, `rescued_value` and
+                `rescued_error`.
 
         Returns:
             A table that is empty if the timeout expired. Its columns are `topic` (string), `partition` (int32),
                 `offset` (int64) and `timestamp` (timestamp[ms, UTC]). For an untyped topic, they are followed by `key`
                 (binary), `headers` (map of string to binary) and `value` (binary). For a typed topic, they are followed
-                by the topic's columns. If the topic has a column with one of the first four names, the metadata column
-                gets a leading underscore, as in `_timestamp`.
+                by the topic's columns. If the topic has a column with the name of a metadata column, the metadata
+                column gets a leading underscore, as in `_timestamp`.
 
         Raises:
             SchemaMismatch: The topic does not have one of the requested columns.

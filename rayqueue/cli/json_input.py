@@ -93,7 +93,10 @@ def _to_bytes(raw: msgspec.Raw) -> bytes | None:
 
 
 def is_record(line: bytes, columns: Collection[str]) -> bool:
-    """Return whether a line is a record whose value holds the columns, rather than an object of the given columns."""
+    """Return whether a line is a whole record, such as `{"key": ..., "value": {...}}`, and not only a value.
+
+    A topic's columns can have the names of a record's fields, so the answer depends on `columns`.
+    """
     fields = _record_fields(line)
     if fields is None:
         return False
@@ -119,7 +122,7 @@ def _record_fields(line: bytes) -> dict[str, msgspec.Raw] | None:
 def read_samples(stream: IO[bytes]) -> dict[int, bytes]:
     """Return sample values by their number, from JSON lines or from one JSON array or object.
 
-    Of a record that `topic consume --json` has printed, the sample is the value. Tombstones are left out.
+    If a line is a record from `topic consume --json`, its value is the sample. Tombstones are left out.
 
     Raises:
         SerializationError: The input is not JSON, or is an array that is too large.
@@ -149,5 +152,5 @@ def read_samples(stream: IO[bytes]) -> dict[int, bytes]:
         elif (record := parse_record(text, number, typed=True)).value is not None:
             samples[number] = record.value if record.rescued_value is None else record.rescued_value
     if is_cut:
-        output.info(f"Note: The input is long, so only its first {output.count_text(len(samples), 'sample')} count.")
+        output.info(f"Note: The input is long. Only its first {output.count_text(len(samples), 'sample')} were read.")
     return samples

@@ -21,7 +21,7 @@ def read_schema_options(text: str | None, path: str | None) -> pa.Schema | None:
     """Return the columns that `--schema` or `--schema-file` gives, or `None` if there are none."""
     if text is not None and path is not None:
         raise click.UsageError("--schema cannot be used with --schema-file.")
-    from rayqueue.client.values.schema_text import read_schema_file
+    from rayqueue.cli.schema_file import read_schema_file
     from rayqueue.format.type_text import parse_schema
 
     if text is not None:

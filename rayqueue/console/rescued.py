@@ -13,16 +13,15 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue.client.admin.schema_changes import SchemaEdit, plan_changes
-from rayqueue.client.values.schema_inference import ProposedField, propose_fields
+from rayqueue.client.values.schema_inference import propose_fields
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, StorageLayout, describe_bytes, small_slices
 from rayqueue.data.topic_range import Slice, TopicRange
-from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
+from rayqueue.errors import IncompatibleSchema, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
-from rayqueue.format.type_text import parse_type
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.server.coordination.metadata import describe_topic
 
@@ -135,16 +134,9 @@ class RescuedSummary:
         fields = []
         for proposed in propose_fields(layout.schema.root, self._samples)[:MAX_PROPOSED_FIELDS]:
             with suppress(IncompatibleSchema, SchemaMismatch):  # The schema cannot have such a field.
-                text, notes = _type_text(proposed)
+                text = str(ColumnType(pa.field("", proposed.type)))
                 plan_changes(topic, SchemaEdit.of({proposed.path: text}, None, None, None, None, None))
-                fields.append({"path": proposed.path, "type": text, "records": proposed.samples, "notes": notes})
+                fields.append(
+                    {"path": proposed.path, "type": text, "records": proposed.samples, "notes": proposed.notes}
+                )
         return fields
-
-
-def _type_text(proposed: ProposedField) -> tuple[str, list[str]]:
-    """Returns the type as the user can edit it, and its notes. The text cannot express every name in a struct."""
-    text = str(ColumnType(pa.field("", proposed.type)))
-    with suppress(ConfigError):
-        if parse_type(text) == proposed.type:
-            return text, proposed.notes
-    return "json", [f"{'.'.join(proposed.path)} is json, because its keys contain special characters."]

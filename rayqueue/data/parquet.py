@@ -512,7 +512,7 @@ class _InputFile:
         int96_columns: The columns with the legacy timestamps of Spark and Hive, each with the time zone to assume.
         table_rows: The number of rows to read at a time.
         archive: The metadata from `to_parquet`, or None if the file is not part of an archive.
-        has_keys: Whether the file has a column `key` that may contain a value.
+        has_keys: Whether the file has a column for the record keys that may contain a value.
         upgrade: Converts the tables of an archived file to the archive's newest schema version, or is None.
     """
 
@@ -616,12 +616,17 @@ def _inspect_file(filesystem: fs.FileSystem, topic: ProducerTopic, info: fs.File
     }
     for name, zone in int96_columns.items():
         schema = schema.set(schema.get_field_index(name), schema.field(name).with_type(pa.timestamp("us", zone)))
-    return _InputFile(info.path, identity, schema, path_columns, int96_columns, table_rows, archive, _has_keys(footer))
+    has_keys = _has_values(footer, topic.schema.names.key)
+    return _InputFile(info.path, identity, schema, path_columns, int96_columns, table_rows, archive, has_keys)
 
 
 def _with_newest_schema(files: list[_InputFile]) -> list[_InputFile]:
     """Gives all files of a typed topic's archive the columns of the newest one. Fields are matched by their ids."""
-    archived = {file.path: _archived_definition(file) for file in files if file.archive and file.archive["typed"]}
+    archived = {
+        file.path: _archived_definition(file.archive, file.path)
+        for file in files
+        if file.archive and file.archive["typed"]
+    }
     if len({file.archive["topic_id"] for file in files if file.archive}) != 1 or not archived:
         return files
     history = SchemaHistory(max(archived.values(), key=lambda definition: definition.version))
@@ -634,14 +639,24 @@ def _with_newest_schema(files: list[_InputFile]) -> list[_InputFile]:
     return upgraded
 
 
-def _archived_definition(file: _InputFile) -> SchemaDefinition:
-    assert file.archive is not None
+def archived_columns(file: pq.ParquetFile, path: str) -> pa.Schema | None:
+    """Returns the user's columns in a file that `to_parquet` wrote for a typed topic, or None for any other file."""
+    archive, schema = _archive_metadata(file.metadata), file.schema_arrow
+    if archive is None or not (definition := _archived_definition(archive, path)).typed:
+        return None
+    declared = LogSchema(definition).declared
+    if schema.names[LEADING_COLUMNS:][: len(declared)] != list(declared):
+        return None  # Another program has changed the columns and kept the metadata.
+    return pa.schema([schema.field(name).with_nullable(column.field.nullable) for name, column in declared.items()])
+
+
+def _archived_definition(archive: Mapping[str, Any], path: str) -> SchemaDefinition:
     try:
-        return msgspec.msgpack.decode(base64.b64decode(file.archive["schema"]), type=SchemaDefinition)
+        return msgspec.msgpack.decode(base64.b64decode(archive["schema"]), type=SchemaDefinition)
     except KeyError:  # Release 0.1 had no schema versions.
         return UNTYPED
     except (ValueError, TypeError) as error:
-        raise ArchiveMismatch(f"The schema in the metadata of {file.path} is invalid: {error}") from error
+        raise ArchiveMismatch(f"The schema in the metadata of {path} is invalid: {error}") from error
 
 
 def _upgrade(converter: TableConverter, newest: LogSchema, table: pa.Table) -> pa.Table:
@@ -653,8 +668,8 @@ def _upgrade(converter: TableConverter, newest: LogSchema, table: pa.Table) -> p
     return pa.Table.from_arrays(columns, schema=pa.schema([kind.field for kind in kinds]))
 
 
-def _has_keys(footer: pq.FileMetaData) -> bool:
-    indexes = [index for index in range(footer.num_columns) if footer.schema.column(index).path == "key"]
+def _has_values(footer: pq.FileMetaData, column: str) -> bool:
+    indexes = [index for index in range(footer.num_columns) if footer.schema.column(index).path == column]
     chunks = (footer.row_group(group).column(index) for index in indexes for group in range(footer.num_row_groups))
     return any(chunk.statistics is None or chunk.statistics.num_values for chunk in chunks)
 

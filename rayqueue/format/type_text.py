@@ -46,6 +46,14 @@ def format_schema(columns: Iterable[ColumnType]) -> str:
     return ",".join(f"{one.field.name}:{one}{'' if one.field.nullable else ' not null'}" for one in columns)
 
 
+def is_writable_name(name: str) -> bool:
+    """Returns whether `parse_type` can read a struct that has a field with this name."""
+    try:
+        return [field.name for field in parse_type(f"struct<{name}: bool, next: bool>")] == [name, "next"]
+    except ConfigError:
+        return False
+
+
 def _parse_field(text: str) -> pa.Field:
     name, _, type_name = (part.strip() for part in text.partition(":"))
     if not name or not type_name:

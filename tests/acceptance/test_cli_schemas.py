@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+import rayqueue
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.support import TIMEOUT, unique_name
@@ -122,6 +123,16 @@ def test_parquet_export_continues_in_a_further_file_after_a_schema_change(cli, e
     assert env.admin.describe_topic(copy).schema == RIDES
 
 
+def test_topic_with_the_schema_of_an_archive_restores_whole_records(cli, env, tmp_path):
+    source, copy = env.topic(schema=RIDES), unique_name("copy")
+    cli("topic", "produce", source, "-k", "k", "-H", "h=1", input='{"city": "Oslo"}\n{"key": "k", "value": null}')
+    (name,) = rayqueue.to_parquet(source, tmp_path, bootstrap_servers=env.servers).files
+    cli("topic", "create", copy, "--schema-file", tmp_path / name)
+    assert env.admin.describe_topic(copy).schema == RIDES
+    rayqueue.from_parquet(tmp_path, copy, bootstrap_servers=env.servers)
+    assert contents(env, copy) == contents(env, source)
+
+
 def test_alter_schema_and_history(cli, env, tmp_path):
     topic = env.topic(schema=RIDES)
     alter = ("topic", "alter-schema", topic)
@@ -162,6 +173,7 @@ def test_drop_needs_confirmation(cli, env):
 def test_inferred_schema_accepts_the_records_of_an_untyped_topic(cli, env, tmp_path):
     source, typed, edited = env.topic(), unique_name("typed"), unique_name("edited")
     rows = [{"id": 1, "extra": "text", "to": {"zip": "01"}}, {"id": 2, "extra": [1], "to": None}]
+    rows = [row | {"tags": {"a:b,c": 1}} for row in rows]
     cli("topic", "produce", source, "-k", "k", input="\n".join(map(json.dumps, rows)))
     cli("topic", "produce", source, "--input-format", "json", input='{"key": "k"}')
     printed = cli("topic", "consume", source, "-e", "--json").stdout
@@ -217,6 +229,17 @@ def test_log_tools_with_several_layouts(single, key_column):
     single.cluster.start_broker(0)
     assert contents(single, topic) == before[:2] + before[3:]
     cli(*produce, input='{"city": "Graz", "tip": 1}')
+
+
+def test_dump_skips_the_gap_in_a_salvaged_log(single):
+    cli, topic = Cli(single.servers), single.topic(schema=RIDES)
+    for city in ("Oslo", "Rome", "Bern"):
+        single.write_table(topic, pa.table({"city": [city]}))
+    directory = single.partition(topic).path
+    single.cluster.stop_broker(0)
+    single.cluster.corrupt_record(0, topic, 0, offset=1)
+    cli("log", "salvage", directory, "--yes")
+    assert cli.lines("log", "dump", directory, "-f", r"%o\n") == ["0", "2"]
 
 
 def test_salvage_does_not_read_a_batch_with_the_schema_of_another_version(single):

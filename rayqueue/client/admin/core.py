@@ -37,6 +37,7 @@ from rayqueue.client.admin.descriptions import (
 from rayqueue.client.admin.schema_changes import (
     SchemaEdit,
     SchemaVersion,
+    declared_columns,
     describe_versions,
     key_columns_of_matching_versions,
     plan_changes,
@@ -54,7 +55,6 @@ from rayqueue.client.arguments import (
     topic_partitions,
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
-from rayqueue.client.values.schema_text import declared_columns
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name

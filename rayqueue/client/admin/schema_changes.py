@@ -1,4 +1,4 @@
-"""Turns the arguments of `alter_topic_schema` into changes by field id, and describes the versions of a schema."""
+"""Checks the user's schemas, turns the arguments of `alter_topic_schema` into changes, and describes the versions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import pyarrow as pa
 
 from rayqueue.client.values.decoding import resolve
-from rayqueue.client.values.schema_text import declared_columns
+from rayqueue.client.values.tables import pandas_field
 from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
@@ -28,7 +28,7 @@ from rayqueue.format.schema_changes import (
     SchemaUpdate,
     WidenField,
 )
-from rayqueue.format.schemas import serialize_schema
+from rayqueue.format.schemas import leaf_types, opaque_columns, serialize_schema
 from rayqueue.format.type_text import parse_type
 from rayqueue.protocol.controller import TopicInfo
 
@@ -74,6 +74,36 @@ class SchemaVersion:
             "key_column": self.key_column,
             "schema": {column.name: str(ColumnType(column)) for column in self.schema},
         }
+
+
+def declared_columns(schema: Any) -> pa.Schema:
+    """Validates the user's columns, and returns them with opaque extension types.
+
+    Raises:
+        SchemaMismatch: The argument is not a schema, or a topic cannot have it.
+    """
+    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
+        base = schema.base_schema
+        if isinstance(base, pa.Schema):
+            schema = pa.schema([column for column in base if column.name in schema.names])
+        else:
+            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
+    if not isinstance(schema, pa.Schema):
+        raise SchemaMismatch(
+            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
+        )
+    columns = opaque_columns(schema)
+    # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
+    for column in columns:
+        for timestamp_type in filter(pa.types.is_timestamp, leaf_types(ColumnType(column).storage)):
+            try:
+                pa.scalar(0, timestamp_type).as_py()
+            except (pa.ArrowException, KeyError, ValueError) as error:
+                raise SchemaMismatch(
+                    f"Column {column.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as "
+                    "'UTC' or 'Europe/Berlin', or an offset such as '+02:00'."
+                ) from error
+    return columns
 
 
 def resolved_columns(definition: SchemaDefinition) -> pa.Schema:

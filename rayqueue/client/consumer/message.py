@@ -22,7 +22,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     Attributes:
         key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a topic with a key column, the value
-            of that column.
+            of that column. A rescued record whose key differs from that column has the key's bytes.
         value: The value as `bytes` or `None`, or the result of `value.deserializer`. For a typed topic, a dict from
             column name to value, in which a tensor is a NumPy array. The value of a tombstone is `None`.
     """

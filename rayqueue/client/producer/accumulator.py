@@ -191,12 +191,8 @@ class ProducerTopic:
         self.partition_field_id = next(
             (one.id for one in self.schema.root.children if one.name == self.partition_column), None
         )
-        self._needs_tombstone_partition = "compact" in settings.get(
-            "cleanup.policy", ""
-        ) and self.partition_column not in (
-            None,
-            info.key_column,
-        )
+        is_compacted = "compact" in settings.get("cleanup.policy", "")
+        self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
 
     def convert_table(self, data: Any, key_column: str | None = None) -> pa.RecordBatch:

@@ -46,6 +46,7 @@ class ProducerBatch(msgspec.Struct, eq=False):
         slices: The `accumulator.BatchSlice` objects whose records the batch contains, in order.
         message: The Arrow IPC message.
         attributes: The bits of the batch header for the compression and the optional columns.
+        schema_version: The schema version of the message, or 0 for an untyped topic.
         decompressed_size: The size of a compressed message after decompression in bytes, or 0.
         number: The position among all batches of the partition.
         sequence: The sequence number of the first record, or `NO_SEQUENCE`.

@@ -2,7 +2,7 @@
 
 A proposal accepts every sample and changes no value. All fields are optional. An integer is an `int64` and never a
 time, and a string stays a string. A field whose samples do not determine one type becomes a JSON column. Each such
-decision has a note, so that the user can overrule it.
+decision has a note, and each type has a text form, so that the user can edit the proposal.
 
 The work is proportional to the size of the samples, which callers limit. The number of fields is limited here.
 """
@@ -21,6 +21,7 @@ from rayqueue.format.column_types import MAX_DEPTH, ColumnType
 from rayqueue.format.fields import SchemaField
 from rayqueue.format.json_columns import InvalidJson, JsonRows
 from rayqueue.format.schemas import MAX_COLUMNS
+from rayqueue.format.type_text import is_writable_name
 
 # A nested object with more distinct keys probably uses them as data, such as user ids.
 MAX_STRUCT_FIELDS = 100
@@ -172,6 +173,8 @@ class _Values:
             return "it is nested too deeply"
         if self.has_too_many_keys:
             return "its objects have too many distinct keys"
+        if not all(map(is_writable_name, self.fields)):
+            return "its keys contain characters that the text of a type cannot have"
         if kinds[0] in ("objects", "arrays") and not self.fields and self.items is None:
             return f"its {kinds[0]} are always empty"
         if Decimal in self.classes:

@@ -1,6 +1,6 @@
 """The controller's rules for the cluster's feature level. `protocol.features` describes the levels.
 
-Three rules together keep a process from meeting a record that it cannot read:
+Three rules together ensure that every process can read every record:
 
 * The controller appends no record that needs a level above the cluster's.
 * It registers only processes that support the cluster's level.

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rayqueue.client.values.schema_text import read_schema_file
+from rayqueue.cli.schema_file import read_schema_file
 from rayqueue.errors import ConfigError
 from rayqueue.format.type_text import parse_schema, parse_type
 

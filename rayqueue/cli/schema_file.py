@@ -1,4 +1,4 @@
-"""Arrow schemas that the user gives for a topic, as an object or in a file."""
+"""Reads the file of `--schema-file`."""
 
 from __future__ import annotations
 
@@ -8,42 +8,11 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue.client.values.record_layout import topic_columns
-from rayqueue.client.values.tables import LEADING_COLUMNS, pandas_field
-from rayqueue.errors import ConfigError, SchemaMismatch
-from rayqueue.format.column_types import ColumnType
+from rayqueue.client.values.tables import LEADING_COLUMNS
+from rayqueue.errors import ConfigError
 from rayqueue.format.log_schema import MetadataColumns
-from rayqueue.format.schemas import DEFAULT_SCHEMA, leaf_types, opaque_columns
+from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.format.type_text import parse_type
-
-
-def declared_columns(schema: Any) -> pa.Schema:
-    """Validates the user's columns, and returns them with opaque extension types.
-
-    Raises:
-        SchemaMismatch: The argument is not a schema, or a topic cannot have it.
-    """
-    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
-        base = schema.base_schema
-        if isinstance(base, pa.Schema):
-            schema = pa.schema([field for field in base if field.name in schema.names])
-        else:
-            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
-    if not isinstance(schema, pa.Schema):
-        raise SchemaMismatch(
-            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
-        )
-    columns = opaque_columns(schema)
-    # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
-    for field in columns:
-        for timestamp_type in filter(pa.types.is_timestamp, leaf_types(ColumnType(field).storage)):
-            try:
-                pa.scalar(0, timestamp_type).as_py()
-            except (pa.ArrowException, KeyError, ValueError) as error:
-                raise SchemaMismatch(
-                    f"Column {field.name!r} has the unknown time zone {timestamp_type.tz!r}. Use a name such as 'UTC' "
-                    "or 'Europe/Berlin', or an offset such as '+02:00'."
-                ) from error
-    return columns
 
 
 def read_schema_file(path: str) -> pa.Schema | None:
@@ -63,7 +32,10 @@ def read_schema_file(path: str) -> pa.Schema | None:
         if magic.startswith(b"PAR1"):
             import pyarrow.parquet as pq
 
-            return _user_columns(pq.read_schema(path))
+            from rayqueue.data.parquet import archived_columns
+
+            with pq.ParquetFile(path) as parquet:
+                return archived_columns(parquet, path) or _user_columns(parquet.schema_arrow)
         if magic.startswith(b"ARROW1"):
             return _user_columns(pa.ipc.open_file(path if file.seekable() else file.read()).schema)
         if magic.startswith(b"\xff\xff\xff\xff"):
@@ -78,7 +50,7 @@ def read_schema_file(path: str) -> pa.Schema | None:
 
 
 def _user_columns(schema: pa.Schema) -> pa.Schema | None:
-    """Remove the metadata, and the leading columns that rayqueue adds to exported records.
+    """Remove the metadata, and the columns that rayqueue adds to exported records.
 
     In a file from another source, a column such as `offset` or `timestamp` is user data, so it is kept.
     """
