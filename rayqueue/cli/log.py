@@ -197,7 +197,7 @@ def _typed_records(leading: list[Any], stored: pa.Table, user_columns: int, head
     names = MetadataColumns.for_columns(columns.column_names)
     present = iter(stored.columns[user_columns:])
     system = [
-        next(present) if header.attributes & bit else [None if field.nullable else False] * count
+        next(present) if header.attributes & bit else pa.array([None if field.nullable else False] * count, field.type)
         for bit, field in names.optional_fields()
     ]
     # A segment does not name the key column, but it is the only column in which a tombstone has a value.

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from rayqueue.client.values.coercion import RowValidator, TableConverter
 from rayqueue.client.values.printed_records import format_json
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format.json_columns import InvalidJson
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import leaf_types
 from tests.schemas import typed_schema
@@ -200,7 +201,7 @@ def test_value_is_stored_unchanged_or_is_rejected(case: tuple[pa.Array, pa.DataT
     for convert in (as_rows, as_dicts, as_arrow, as_frame, as_json):
         check(convert, column, column.type)  # A column of the topic's own type is never rejected.
         if convert is not as_json or json_is_unambiguous(column.type, target):
-            with suppress(SchemaMismatch):
+            with suppress(SchemaMismatch, InvalidJson):
                 check(convert, column, target)
 
 

@@ -238,7 +238,8 @@ class Checker:
                 replica.recovering = False
 
     def _metadata_committed(self, records: Sequence[Record]) -> None:
-        self.schemas.update(self._coordinator.state.topics_by_id[TOPIC_ID].schema)
+        if (topic := self._coordinator.state.topics_by_id.get(TOPIC_ID)) is not None:
+            self.schemas.update(topic.schema)
         for record in records:
             if isinstance(record, ReplicaActorRecord):
                 for index in range(len(self.histories)):
