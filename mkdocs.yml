@@ -108,4 +108,5 @@ nav:
       - development/protocol.md
       - development/storage-format.md
       - development/testing.md
+      - development/benchmarks.md
       - development/decisions.md

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import re
+import shlex
+import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -15,15 +19,23 @@ from types import FrameType
 
 import click
 
+from benchmarks.metrics import Metric
 from benchmarks.report import format_number, format_report
 from benchmarks.results import Results, describe_environment
 from benchmarks.session import Options, Session
 from benchmarks.systems import kafka_install
-from benchmarks.workloads import METRICS, WORKLOADS
+from benchmarks.workloads import WORKLOADS
 from benchmarks.workloads.base import Workload
 
 _EXIT_INTERRUPTED = 130
-_RESULTS_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_PACKAGE = Path(__file__).parent
+_DOCS = _PACKAGE.parent / "docs"
+_PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
+_CHART = _DOCS / "images" / "benchmark.png"
+# Where several of these files have a metric, the chart shows the figure from the last one.
+_CHARTED_RESULTS = ("published.json", "published-0.2.json")
+_TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
+_RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
 
 
@@ -45,7 +57,7 @@ def list_workloads() -> None:
 @click.option(
     "-o",
     "--output",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
     default="build/benchmarks.json",
     help="The results file. It is saved after each workload.",
 )
@@ -72,6 +84,11 @@ def list_workloads() -> None:
     default=kafka_install.DEFAULT_CACHE_DIR,
     help="Directory on each node that keeps the downloaded Kafka.",
 )
+@click.option(
+    "--checkout",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="Measure the rayqueue of this checkout with the present workloads. Its .venv must have rayqueue[bench].",
+)
 def run(
     names: Sequence[str],
     output: Path,
@@ -83,15 +100,23 @@ def run(
     address: str | None,
     data_dir: Path,
     cache_dir: Path,
+    checkout: Path | None,
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about 20 minutes. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes about 25 minutes. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
-    workloads = _select(names)
+    selected = _select(names)
+    workloads = [workload for workload in WORKLOADS if workload in selected]
     if not str(cache_dir).startswith("~"):  # Each node expands "~" to its own home directory.
         cache_dir = cache_dir.resolve()
+    if checkout is not None:
+        values = {"output": output, "baseline": baseline, "rounds": rounds, "address": address}
+        values |= {"data-dir": data_dir, "cache-dir": cache_dir}
+        arguments = [f"--{name}={value}" for name, value in values.items() if value is not None]
+        arguments += ["--update"] * update + ["--quick"] * quick + ["--no-kafka"] * (not kafka)
+        sys.exit(_run_in_checkout(checkout, [*names, *arguments]))
     options = Options(address, rounds or (1 if quick else 5), quick, kafka, data_dir, cache_dir)
     earlier = Results.load(baseline) if baseline else None
     results = Results.load(output) if update and output.exists() else Results()
@@ -111,7 +136,7 @@ def run(
         click.echo(f"Interrupted. The results of any completed workloads are in {output}.", err=True)
         sys.exit(_EXIT_INTERRUPTED)
 
-    click.echo(format_report(Results.load(output), METRICS, earlier))
+    click.echo(format_report(Results.load(output), _metrics(), earlier))
     session.log(f"Saved the results to {output}")
     failed = [workload.name for workload in workloads if workload.name in results.failures]
     if failed:
@@ -122,30 +147,77 @@ def run(
 
 @main.command()
 @click.argument("file", type=_RESULTS_FILE)
+@click.argument("names", nargs=-1)
 @_baseline_option
+@click.option("--targets/--no-targets", default=True, help="Show the targets and whether they are met.")
 @click.option("--chart", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart to this PNG file.")
-def report(file: Path, baseline: Path | None, chart: Path | None) -> None:
-    """Print the results in FILE as a Markdown table."""
-    results = Results.load(file)
-    click.echo(format_report(results, METRICS, Results.load(baseline) if baseline else None))
+def report(file: Path, names: Sequence[str], baseline: Path | None, targets: bool, chart: Path | None) -> None:
+    """Print the results in FILE as a Markdown table, optionally only for the workloads with the given NAMES."""
+    click.echo(_format_file(file, names, baseline, targets))
     if chart is not None:
-        from benchmarks.chart import draw_chart  # Importing Matplotlib is slow.
+        _draw_chart(Results.load(file), names, chart)
 
-        try:
-            draw_chart(results, METRICS, chart)
-        except ValueError as error:
-            raise click.ClickException(str(error)) from None
+
+@main.command()
+def publish() -> None:
+    """Update the tables and the chart in the documentation from the files in benchmarks/results.
+
+    A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
+    """
+
+    def replace(match: re.Match[str]) -> str:
+        parameters = report.make_context("report", shlex.split(match[2])).params
+        del parameters["chart"]
+        return f"{match[1]}\n{_format_file(**parameters)}\n\n{match[3]}"
+
+    with contextlib.chdir(_PACKAGE / "results"):
+        for page in _PAGES:
+            page.write_text(_TABLE.sub(replace, page.read_text()))
+        runs = [Results.load(Path(name)) for name in _CHARTED_RESULTS]
+    figures = {key: figure for run in runs for key, figure in run.figures.items()}
+    _draw_chart(Results(runs[0].environment | runs[-1].environment, figures), (), _CHART)
+    click.echo(f"Updated {', '.join(path.name for path in (*_PAGES, _CHART))}. Check the text that quotes figures.")
+
+
+def _format_file(file: Path, names: Sequence[str], baseline: Path | None, targets: bool) -> str:
+    return format_report(Results.load(file), _metrics(names), Results.load(baseline) if baseline else None, targets)
+
+
+def _draw_chart(results: Results, names: Sequence[str], path: Path) -> None:
+    from benchmarks.chart import draw_chart  # Importing Matplotlib is slow.
+
+    try:
+        draw_chart(results, _metrics(names), path)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
 
 
 def _select(patterns: Sequence[str]) -> list[Workload]:
-    names = [workload.name for workload in WORKLOADS]
-    selected = set() if patterns else set(names)
+    """Returns the matching workloads in the order of the patterns, or all workloads if there is no pattern."""
+    by_name = {workload.name: workload for workload in WORKLOADS}
+    selected: dict[str, Workload] = {}
     for pattern in patterns:
-        matches = fnmatch.filter(names, pattern)
+        matches = fnmatch.filter(by_name, pattern)
         if not matches:
-            raise click.UsageError(f"No workload matches {pattern!r}. The workloads are: {', '.join(names)}.")
-        selected.update(matches)
-    return [workload for workload in WORKLOADS if workload.name in selected]
+            raise click.UsageError(f"No workload matches {pattern!r}. The workloads are: {', '.join(by_name)}.")
+        selected |= {name: by_name[name] for name in matches}
+    return list((selected or by_name).values())
+
+
+def _metrics(patterns: Sequence[str] = ()) -> list[Metric]:
+    return [metric for workload in _select(patterns) for metric in workload.metrics]
+
+
+def _run_in_checkout(checkout: Path, arguments: Sequence[str]) -> int:
+    """Runs these benchmarks with the interpreter of another checkout, and returns the exit status."""
+    python = checkout / ".venv" / "bin" / "python"
+    if not python.exists():
+        raise click.UsageError(f"{python} does not exist. To create it, run `make bench ARGS=--help` in {checkout}.")
+    # Python and Ray import from the working directory, which must therefore hold the benchmarks but not this rayqueue.
+    with tempfile.TemporaryDirectory(prefix="rayqueue-benchmarks-") as directory:
+        shutil.copytree(_PACKAGE, Path(directory, _PACKAGE.name))
+        signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C also reaches the child, which needs time to clean up.
+        return subprocess.run([python, "-m", "benchmarks", "run", *arguments], cwd=directory, check=False).returncode
 
 
 def _run_workload(session: Session, workload: Workload, results: Results) -> None:

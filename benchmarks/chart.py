@@ -18,7 +18,7 @@ from benchmarks.results import Results
 _WIN, _LOSS, _TEXT, _MUTED = "#1f6fb2", "#d9730d", "#1f2328", "#59636e"
 _TIMES = "\N{MULTIPLICATION SIGN}"
 # Horizontal positions are fractions of the image's width.
-_PLOT_LEFT, _PLOT_WIDTH = 0.375, 0.385
+_PLOT_LEFT, _PLOT_WIDTH = 0.45, 0.32
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
         write(0.985, row, bar.theirs, ha="right", color=_MUTED)
 
     environment = results.environment
-    title = f"rayqueue {environment['versions']['rayqueue']} compared with Kafka {environment['kafka']}"
+    title = f"rayqueue compared with Kafka {environment['kafka']}"
     canvas.text(0.02, 1 - 0.33 / height, title, fontsize=13, weight="bold", color=_TEXT)
     canvas.legend(
         handles=[Patch(color=_LOSS, label="Kafka is better"), Patch(color=_WIN, label="rayqueue is better")],

@@ -10,37 +10,38 @@ from benchmarks.results import Results
 from benchmarks.systems.base import KAFKA
 
 
-def format_report(results: Results, metrics: Sequence[Metric], baseline: Results | None = None) -> str:
-    """Returns a description of the run, a table with a row for each measured metric, and a summary.
+def format_report(
+    results: Results, metrics: Sequence[Metric], baseline: Results | None = None, targets: bool = True
+) -> str:
+    """Returns a table with a row for each measured metric, and a description of the run.
 
     Args:
         results: The run to report.
-        metrics: The metrics to include, if the run measured them.
+        metrics: The metrics to include in this order, if the run measured them.
         baseline: An earlier run, which adds a column.
+        targets: Whether to add the columns for the targets.
     """
-    header = ["Workload", "rayqueue", "Peer", "Ratio", "Spread", "Target", "Met"]
-    rows = [header + ["Baseline"] * bool(baseline), [":--", "--:", "--:", "--:", "--:", "--:", ":-:"]]
-    rows[1] += ["--:"] * bool(baseline)
-    verdicts = []
+    columns = {"Workload": ":--", "rayqueue": "--:", "Peer": "--:", "Ratio": "--:", "Spread": "--:"}
+    if targets:
+        columns |= {"Target": "--:", "Met": ":-:"}
+    if baseline is not None:
+        columns["Baseline"] = "--:"
+    rows = [list(columns), list(columns.values())]
     for metric in metrics:
         figure = results.figures.get(metric.key)
         if figure is None:
             continue
-        verdicts.append(metric.is_met(figure))
         row = _row(metric, figure)
+        if targets:
+            row += [_target_cell(metric), {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)]]
         if baseline is not None:
             row.append(_baseline_cell(metric, figure, baseline.figures.get(metric.key)))
         rows.append(row)
 
-    summary = [
-        f"{verdicts.count(True)} of {len(verdicts) - verdicts.count(None)} targets are met.",
-        "Figures are medians over the rounds. The peer is Kafka unless another one is named.",
-        "The ratio is rayqueue's figure divided by the peer's in the same round.",
-        "The spread is the range of the ratio, or of rayqueue's figure if the target is not a ratio.",
-    ]
-    summary += [f"**Workload `{name}` failed with {error}.**" for name, error in results.failures.items()]
+    notes = [describe_run(results)]
+    notes += [f"**Workload `{name}` failed with {error}.**" for name, error in results.failures.items()]
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    return f"{describe_run(results)}\n\n{table}\n\n{' '.join(summary)}"
+    return f"{table}\n\n{' '.join(notes)}"
 
 
 def describe_run(results: Results) -> str:
@@ -79,15 +80,13 @@ def _row(metric: Metric, figure: Figure) -> list[str]:
         if figure.peer != KAFKA:
             peer += f" ({figure.peer})"
         ratio = format_number(statistics.median(figure.ratios))
-    spread = figure.ratios if figure.ratios and metric.target is None else figure.values
+    spread = figure.ratios or figure.values
     return [
         metric.title,
         f"{format_number(figure.median)} {metric.unit}",
         peer,
         ratio,
         f"{format_number(min(spread))} to {format_number(max(spread))}",
-        _target_cell(metric),
-        {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)],
     ]
 
 
@@ -102,7 +101,7 @@ def _baseline_cell(metric: Metric, figure: Figure, earlier: Figure | None) -> st
     """Compares ratios where both runs have them, because absolute figures do not carry over between machines."""
     if earlier is None:
         return ""
-    if figure.ratios and earlier.ratios and metric.target is None:
+    if figure.ratios and earlier.ratios:
         now, then = statistics.median(figure.ratios), statistics.median(earlier.ratios)
         text = f"ratio {format_number(then)}"
     else:

@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 
+import rayqueue
 from benchmarks.metrics import Figure
 
 
@@ -75,10 +76,11 @@ def describe_environment() -> dict[str, Any]:
 
 
 def _git_commit() -> str | None:
+    """Returns the commit of the checkout that rayqueue is imported from."""
     command = ["git", "describe", "--always", "--dirty"]
     try:
         return subprocess.run(
-            command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True
+            command, cwd=Path(rayqueue.__file__).parent, capture_output=True, text=True, check=True
         ).stdout.strip()
     except (FileNotFoundError, subprocess.CalledProcessError):
         return None  # Git is not installed, or this is not a checkout.

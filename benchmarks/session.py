@@ -29,6 +29,8 @@ T = TypeVar("T")
 Tunings: TypeAlias = Mapping[str, Sequence[Settings]]
 """By system name, the alternative client settings to try."""
 
+DEFAULT_TUNINGS: Tunings = {RAYQUEUE: [{}], KAFKA: [{}]}
+
 # The JVM warm-up in seconds, by number of brokers. Three JVMs on two cores need more than 200 s.
 JVM_WARM_UP_S = {1: 50.0, 3: 210.0}
 
@@ -118,13 +120,14 @@ class Session:
     def systems(self, brokers: int) -> list[System]:
         """Returns rayqueue and, if it is available, a warm Kafka. Each has the given number of brokers."""
         rayqueue = self.rayqueue(brokers)
-        if self._kafka is None and self._kafka_is_available:
+        if self._kafka is None and self.options.kafka and self.install_kafka():
             self.log(f"Starting Kafka with {brokers} broker(s)")
             with contextlib.ExitStack() as stack:
                 kafka = stack.enter_context(start_kafka(self.nodes, brokers, self.options.cache_dir))
                 warm_up(kafka, self.worker(self.nodes[0]), self.scaled(JVM_WARM_UP_S[brokers]), self.log)
                 self._cluster_stack.push(stack.pop_all())
             self._kafka = kafka
+            self.environment["kafka"] = kafka_install.VERSION
         return [rayqueue] if self._kafka is None else [rayqueue, self._kafka]
 
     def rayqueue(self, brokers: int) -> RayqueueSystem:
@@ -140,21 +143,17 @@ class Session:
         self._rayqueue = self._kafka = None
         self._cluster_stack.close()
 
-    @functools.cached_property
-    def _kafka_is_available(self) -> bool:
-        """Installs Kafka on every host, unless it is disabled or a host lacks Java or Maven."""
-        if not self.options.kafka:
-            return False
+    def install_kafka(self) -> bool:
+        """Installs Kafka and its tools on every host. Returns False if a host lacks Java or Maven."""
         cache_dir = self.options.cache_dir
         for node in one_per_host(self.nodes):
             problem = node.run(kafka_install.missing_requirement, cache_dir)
             if problem is not None:
-                self.log(f"Measuring without Kafka. {problem}")
+                self.log(f"Measuring without Kafka and its tools. {problem}")
                 return False
             if not node.run(kafka_install.is_installed, cache_dir):
                 self.log(f"Downloading Kafka {kafka_install.VERSION} from Maven Central to {cache_dir}")
                 node.run(kafka_install.install, cache_dir, timeout=900)
-        self.environment["kafka"] = kafka_install.VERSION
         self.environment["java"] = self.nodes[0].run(kafka_install.java_version)
         return True
 

@@ -22,7 +22,7 @@ def benchmarks(*arguments: object) -> str:
 def test_quick_run_is_saved_and_reported(tmp_path: Path) -> None:
     results, data_dir = tmp_path / "results.json", tmp_path / "data"
     data_dir.mkdir()
-    workloads = ["calls", "produce", "consume", "cpu", "latency-rf1-1k"]
+    workloads = ["calls", "produce", "consume", "cpu", "latency-rf1-1k", "kafka-typed", "kafka-groups", "kafka-idle"]
 
     benchmarks("run", *workloads, "--quick", "--no-kafka", "--data-dir", data_dir, "--output", results)
 

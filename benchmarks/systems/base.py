@@ -10,7 +10,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
+from benchmarks import host
 from benchmarks.nodes import Node
+from benchmarks.systems.kafka_clients import KafkaClients
 from rayqueue.cli.perf.clients import Reader, Writer
 
 if TYPE_CHECKING:
@@ -24,6 +26,27 @@ Settings: TypeAlias = Mapping[str, Any]
 
 Processes: TypeAlias = dict[Node, list[int]]
 """Process ids by node."""
+
+
+class CpuMeter:
+    """Measures the CPU time that processes use after the meter was created."""
+
+    def __init__(self, processes: Processes) -> None:
+        self._processes = processes
+        self._before = self._total()
+        self._started = time.monotonic()
+
+    def seconds(self) -> float:
+        return self._total() - self._before
+
+    def microseconds_per(self, records: int) -> float:
+        return self.seconds() / records * 1e6
+
+    def percent_of_core(self) -> float:
+        return 100 * self.seconds() / (time.monotonic() - self._started)
+
+    def _total(self) -> float:
+        return sum(node.run(host.cpu_seconds, pids) for node, pids in self._processes.items())
 
 
 class Clients(Protocol):
@@ -47,11 +70,11 @@ class System(ABC):
         kafka_clients: The factory for confluent-kafka's producers and consumers.
     """
 
-    def __init__(self, name: str, brokers: int, clients: Clients, kafka_clients: Clients | None = None) -> None:
+    def __init__(self, name: str, brokers: int, clients: Clients, kafka_clients: KafkaClients) -> None:
         self.name = name
         self.brokers = brokers
         self.clients = clients
-        self.kafka_clients = kafka_clients or clients
+        self.kafka_clients = kafka_clients
         self._topic_numbers = itertools.count()
 
     @contextlib.contextmanager

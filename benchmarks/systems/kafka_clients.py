@@ -6,13 +6,12 @@ An Arrow batch travels as one message that holds an IPC stream. That is the fast
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import pyarrow as pa
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
-
-from benchmarks.systems.base import Settings
 
 MAX_MESSAGE_BYTES = 64 << 20
 _TIMEOUT_S = 60.0
@@ -22,7 +21,7 @@ _QUEUE_FULL_WAIT_S = 0.001
 class KafkaWriter:
     """A `Writer` that runs a delivery callback only for failed records, which is the cheapest mode of the client."""
 
-    def __init__(self, topic: str, settings: Settings) -> None:
+    def __init__(self, topic: str, settings: Mapping[str, Any]) -> None:
         self._topic = topic
         self._errors: list[KafkaError] = []
         self._producer = Producer(
@@ -81,7 +80,7 @@ class KafkaWriter:
 class KafkaReader:
     """A `Reader` that assigns itself all partitions, so that no group rebalance is involved."""
 
-    def __init__(self, topic: str, settings: Settings) -> None:
+    def __init__(self, topic: str, settings: Mapping[str, Any]) -> None:
         self._topic = topic
         # librdkafka requires a group id even for a consumer that never joins the group.
         self._consumer = Consumer(
@@ -133,16 +132,25 @@ class KafkaClients:
     token: str | None = None
 
     @contextlib.contextmanager
-    def writer(self, topic: str, settings: Settings) -> Iterator[KafkaWriter]:
-        with contextlib.closing(KafkaWriter(topic, self._settings(settings))) as writer:
+    def writer(self, topic: str, settings: Mapping[str, Any]) -> Iterator[KafkaWriter]:
+        with contextlib.closing(KafkaWriter(topic, self.config(settings))) as writer:
             yield writer
 
     @contextlib.contextmanager
-    def reader(self, topic: str, settings: Settings) -> Iterator[KafkaReader]:
-        with contextlib.closing(KafkaReader(topic, self._settings(settings))) as reader:
+    def reader(self, topic: str, settings: Mapping[str, Any]) -> Iterator[KafkaReader]:
+        with contextlib.closing(KafkaReader(topic, self.config(settings))) as reader:
             yield reader
 
-    def _settings(self, settings: Settings) -> Settings:
+    def java_properties(self) -> str:
+        """Returns the contents of a properties file with which a Java client authenticates."""
+        if not self.token:
+            return ""
+        module = "org.apache.kafka.common.security.plain.PlainLoginModule"
+        login = f'{module} required username="benchmark" password="{self.token}";'
+        return f"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.jaas.config={login}\n"
+
+    def config(self, settings: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns `settings` together with the settings that connect a confluent-kafka client to the cluster."""
         common = {"bootstrap.servers": self.bootstrap_servers, "socket.nagle.disable": True, "log_level": 2}
         if self.token:
             common |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}

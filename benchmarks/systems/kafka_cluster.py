@@ -43,6 +43,7 @@ _BROKER_SETTINGS = {
     "controller.listener.names": "CONTROLLER",
     "auto.create.topics.enable": "false",
     "offsets.topic.replication.factor": 1,
+    "group.initial.rebalance.delay.ms": 0,
     "message.max.bytes": MAX_MESSAGE_BYTES,
     # Followers fetch large batches faster with larger requests and socket buffers that the kernel sizes.
     "replica.fetch.max.bytes": 8 << 20,
@@ -66,7 +67,8 @@ class KafkaSystem(System):
     """A running Kafka cluster. A broker's id is its index in `brokers`."""
 
     def __init__(self, brokers: list[_Broker], bootstrap_servers: str) -> None:
-        super().__init__(KAFKA, len(brokers), KafkaClients(bootstrap_servers))
+        clients = KafkaClients(bootstrap_servers)
+        super().__init__(KAFKA, len(brokers), clients, clients)
         self._brokers = brokers
         self._bootstrap_servers = bootstrap_servers
         self._admin = AdminClient(
@@ -222,8 +224,7 @@ def _start_broker(directory: Path, settings: Settings, cluster_id: uuid.UUID, ca
     directory.mkdir()
     properties = directory / "broker.properties"
     properties.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-    java = [str(kafka_install.java_executable()), "-cp", f"{kafka_install.jar_directory(cache_dir)}/*"]
-    java.append("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
+    java = kafka_install.java_command(cache_dir)
 
     encoded_id = base64.urlsafe_b64encode(cluster_id.bytes).decode().rstrip("=")
     tool = ["kafka.tools.StorageTool", "format", f"--cluster-id={encoded_id}", "--config", str(properties)]

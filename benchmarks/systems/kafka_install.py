@@ -14,7 +14,7 @@ from pathlib import Path
 VERSION = "4.3.0"
 MIN_JAVA_VERSION = 17
 DEFAULT_CACHE_DIR = Path("~/.cache/rayqueue-benchmarks")
-BROKER_ARTIFACTS = ("kafka_2.13",)
+BENCHMARK_ARTIFACTS = ("kafka_2.13", "kafka-tools")
 
 # Kafka logs nothing without an SLF4J binding, not even the reason why it failed to start.
 _POM = """\
@@ -54,7 +54,13 @@ def java_version() -> int | None:
 
 
 def jar_directory(cache_dir: Path) -> Path:
-    return cache_dir.expanduser() / f"kafka-{VERSION}-jars"
+    return cache_dir.expanduser() / f"kafka-{VERSION}-libs"
+
+
+def java_command(cache_dir: Path) -> list[str]:
+    """Returns the command that starts a JVM with Kafka on its class path."""
+    logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
+    return [str(java_executable()), "-cp", f"{jar_directory(cache_dir)}/*", logging]
 
 
 def is_installed(cache_dir: Path) -> bool:
@@ -70,7 +76,7 @@ def missing_requirement(cache_dir: Path) -> str | None:
     return None
 
 
-def install(cache_dir: Path, artifacts: Sequence[str] = BROKER_ARTIFACTS) -> None:
+def install(cache_dir: Path, artifacts: Sequence[str] = BENCHMARK_ARTIFACTS) -> None:
     """Downloads the jar files of Kafka's Maven artifacts and of their dependencies.
 
     The directory gets its final name only when it is complete. Use one cache directory for each list of artifacts.

@@ -14,6 +14,7 @@ from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
 from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
+from rayqueue.format.type_text import parse_schema
 
 if TYPE_CHECKING:
     import ray.data
@@ -61,7 +62,10 @@ class RayqueueSystem(System):
         self._nodes = {node.id: node for node in nodes}
 
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
-        self._admin.create_topic(topic, partitions, self.brokers, config)
+        """Creates a topic. As in Kafka's protocol, the setting `schema` makes it a typed topic."""
+        settings = dict(config)
+        schema = parse_schema(settings.pop("schema")) if "schema" in settings else None
+        self._admin.create_topic(topic, partitions, self.brokers, settings, schema)
 
     def delete_topic(self, topic: str) -> None:
         node, log_dir = self.leader_node(topic), Path(self._partition(topic).path)

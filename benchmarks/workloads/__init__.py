@@ -10,6 +10,8 @@ from benchmarks.workloads import (
     connections,
     failover,
     idle,
+    kafka_java,
+    kafka_services,
     latency,
     overload,
     ray_data,
@@ -22,10 +24,14 @@ WORKLOADS: list[Workload] = [
     calls.WORKLOAD,
     # One broker
     idle.WORKLOAD,
+    kafka_services.EVENTS,
+    kafka_services.TYPED,
+    kafka_services.TINY_BATCHES,
+    kafka_java.WORKLOAD,
+    kafka_services.GROUPS_AT_TAIL,
+    kafka_services.IDLE_CONSUMER,
     records.PRODUCE,
     records.CONSUME,
-    records.KAFKA_PRODUCE,
-    records.KAFKA_CONSUME,
     batches.PRODUCE_RF1,
     batches.PRODUCE_FSYNC,
     batches.CONSUME,
@@ -43,6 +49,5 @@ WORKLOADS: list[Workload] = [
     latency.RF3,
     latency.RF3_12_PARTITIONS,
     failover.WORKLOAD,
+    failover.WITH_MANY_PARTITIONS,
 ]
-
-METRICS = [metric for workload in WORKLOADS for metric in workload.metrics]

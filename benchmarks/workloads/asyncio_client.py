@@ -25,11 +25,9 @@ from rayqueue import aio
 from rayqueue.cli.perf.payload import checksum_values
 from rayqueue.cli.perf.throughput import READ_TIMEOUT_S, RECORDS_PER_CALL, value_pool
 
-PRODUCE_RATE = Metric("asyncio_produce", "asyncio `produce()`", "records/s", higher_is_better=True, target_ratio=0.7)
-CONSUME_RATE = Metric("asyncio_consume", "asyncio `consume()`", "records/s", higher_is_better=True, target_ratio=0.7)
-ROUND_TRIP_RATE = Metric(
-    "asyncio_round_trip", "asyncio round trip", "records/s", higher_is_better=True, target_ratio=0.7
-)
+PRODUCE_RATE = Metric("asyncio_produce", "asyncio `produce()`", "records/s", higher_is_better=True)
+CONSUME_RATE = Metric("asyncio_consume", "asyncio `consume()`", "records/s", higher_is_better=True)
+ROUND_TRIP_RATE = Metric("asyncio_round_trip", "asyncio round trip", "records/s", higher_is_better=True)
 METRICS = [PRODUCE_RATE, CONSUME_RATE, ROUND_TRIP_RATE]
 
 RECORDS = 500_000

@@ -9,7 +9,7 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 
 VALUE_SIZE = 100
-"""The size of a record's value in bytes, in all workloads. The latency workloads vary sizes around this mean."""
+"""The size of a record's value in bytes, unless a workload defines its own. Latency workloads use it as the mean."""
 
 
 @dataclass(frozen=True)
@@ -25,3 +25,14 @@ class Workload:
     name: str
     metrics: Sequence[Metric]
     run: Callable[[Session], Mapping[Metric, Figure]]
+
+
+def client_metrics(
+    key: str, title: str, *, rate_target: float | None = None, cpu_target: float | None = None, in_chart: bool = True
+) -> tuple[Metric, Metric]:
+    """Returns the metrics for a Kafka client's throughput and the server's CPU time. The targets are ratios."""
+    label = f"Kafka client: {title}" if in_chart else None
+    return (
+        Metric(key, title, "records/s", higher_is_better=True, target_ratio=rate_target, chart_label=label),
+        Metric(f"{key}_cpu", f"{title}: server CPU", "µs/record", target_ratio=cpu_target),
+    )

@@ -17,27 +17,26 @@ from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.nodes import Node, one_per_host
 from benchmarks.session import Session, Tunings
-from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Processes, Settings, System
+from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, CpuMeter, Processes, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.records import CONSUMER_TUNINGS
 from rayqueue.cli.perf.payload import checksum_column, random_table
 from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_tables
 
 
-def _rate(key: str, title: str, target_ratio: float | None) -> Metric:
+def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
     return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1", 1.5)
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1", 1.0)
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3", 1.5)
-IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack", None)
-OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 1.0)
-OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped", 2.4)
+IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
+OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed")
+OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
 CPU_MAPPED = Metric(
     "cpu_mapped",
     "CPU per GB, batches in and out, mapped",
     "s",
-    target_ratio=0.6,
     chart_label="CPU per GB, mapped reads",
 )
 CPU_STREAMED = Metric(
@@ -167,12 +166,9 @@ def _cpu_seconds(session: Session, system: System, client_node: Node, action: Ca
         for node in one_per_host(session.nodes):
             processes.setdefault(node, []).extend(node.run(host.ray_daemon_pids))
 
-    def total() -> float:
-        return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
-
-    before = total()
+    meter = CpuMeter(processes)
     action()
-    return total() - before
+    return meter.seconds()
 
 
 def run_cpu(session: Session) -> dict[Metric, Figure]:

@@ -38,8 +38,8 @@ def _metrics(replicas: int, target: int, roles: dict[str, str]) -> dict[str, Met
 
 _ROLES = {"producer": "the producer", "consumer": "the consumer", "leader": "the leader"}
 METRICS = {
-    1: _metrics(1, 100, _ROLES),
-    3: _metrics(3, 170, {**_ROLES, "followers": "the two followers"}),
+    1: _metrics(1, 135, _ROLES),
+    3: _metrics(3, 260, {**_ROLES, "followers": "the two followers"}),
 }
 
 

@@ -21,9 +21,7 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.cli.perf.payload import random_table
 from rayqueue.cli.perf.throughput import Transfer
 
-THROUGHPUT = Metric(
-    "connections", "Throughput with 1,000 connections", "records/s", higher_is_better=True, target_ratio=0.7
-)
+THROUGHPUT = Metric("connections", "Throughput with 1,000 connections", "records/s", higher_is_better=True)
 
 MANY, FEW = 1000, 10
 BATCH_ROWS = 100

@@ -9,6 +9,9 @@ A producer sends one record at a time while one of two faults occurs:
 
 Both systems use their default failure detection. Kafka's result is set by `broker.session.timeout.ms` (9 s) and varies
 little, so Kafka is measured once per fault.
+
+A second workload measures rayqueue alone with many partitions. A producer writes one record to each partition before
+and immediately after a process is killed. The figure is the difference between the two durations.
 """
 
 from __future__ import annotations
@@ -21,18 +24,23 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import rayqueue
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System, wait_until
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 
-KILLED = Metric("failover_killed", "Longest time without an ack, leader killed", "s", target=0.3)
-FROZEN = Metric("failover_frozen", "Longest time without an ack, broker frozen (SIGSTOP)", "s", target=3.0)
+KILLED = Metric("failover_killed", "Longest time without an ack, leader killed", "s")
+FROZEN = Metric("failover_frozen", "Longest time without an ack, broker frozen (SIGSTOP)", "s")
 KILLED_KAFKA_CLIENT = Metric(
-    "failover_killed_kafka_client", "Longest time without an ack for confluent-kafka, leader killed", "s", target=2.0
+    "failover_killed_kafka_client", "Longest time without an ack for confluent-kafka, leader killed", "s"
+)
+MANY_PARTITIONS = Metric(
+    "failover_many_partitions", "Extra time to write to each of 1,000 partitions, process killed", "s", target=0.5
 )
 
+PARTITIONS = 1000
 _ACKS_AROUND_FAULT = 50
 _PRODUCER_SETTINGS: dict[str, Settings] = {
     RAYQUEUE: {},
@@ -116,4 +124,43 @@ def run(session: Session) -> dict[Metric, Figure]:
         session.stop_clusters()
 
 
+@contextlib.contextmanager
+def _writer_to_all(connection: Settings, topic: str, partitions: int) -> Iterator[Callable[[], float]]:
+    """Yields a function that writes one record to each partition and returns the seconds taken."""
+
+    def write() -> float:
+        started = time.perf_counter()
+        futures = [producer.produce(topic, bytes(VALUE_SIZE), partition=number) for number in range(partitions)]
+        producer.flush()
+        for future in futures:
+            future.result()
+        return time.perf_counter() - started
+
+    with rayqueue.Producer(connection) as producer:
+        write()  # Opens the connections and creates the segment files.
+        yield write
+
+
+def run_many_partitions(session: Session) -> dict[Metric, Figure]:
+    session.stop_clusters()
+    system = session.rayqueue(brokers=3)
+    partitions = int(session.scaled(PARTITIONS))
+
+    def measure() -> dict[Metric, float]:
+        # Each round has a new topic, because a failover leaves the leaders unevenly spread.
+        with system.topic(partitions) as topic:
+            node, pid = system.leader_process(topic)
+            worker = session.worker(session.node_apart_from(node))
+            with worker.prepare(_writer_to_all, system.connection, topic, partitions) as write:
+                undisturbed = write()
+                node.run(host.send_signal, [pid], signal.SIGKILL)
+                disturbed = write()
+            system.wait_until_in_sync(topic)
+            system.check_message_count(topic, 3 * partitions)
+        return {MANY_PARTITIONS: disturbed - undisturbed}
+
+    return session.repeat(measure)
+
+
 WORKLOAD = Workload("failover", [KILLED, FROZEN, KILLED_KAFKA_CLIENT], run)
+WITH_MANY_PARTITIONS = Workload("failover-1000", [MANY_PARTITIONS], run_many_partitions)

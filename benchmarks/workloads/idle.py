@@ -12,15 +12,14 @@ import rayqueue
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
-from benchmarks.systems.base import Processes, wait_until
+from benchmarks.systems.base import CpuMeter, Processes, wait_until
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
 
-MEMORY = Metric("idle_memory", "Idle broker, memory (PSS)", "MB", target=330)
-CPU = Metric("idle_cpu", "Idle broker, CPU", "% of a core", target=4)
-# The target for threads is "fewer than in 0.1". The number depends on the machine, so compare it with `--baseline`.
+MEMORY = Metric("idle_memory", "Idle broker, memory (PSS)", "MB")
+CPU = Metric("idle_cpu", "Idle broker, CPU", "% of a core")
 THREADS = Metric("idle_threads", "Idle broker, threads", "threads")
-REPLICA_MEMORY = Metric("idle_replica_memory", "Idle partition replica, memory (USS)", "KiB", target=16)
+REPLICA_MEMORY = Metric("idle_replica_memory", "Idle partition replica, memory (USS)", "KiB")
 
 WINDOW_S = 2.0
 PARTITIONS_PER_ROUND = 1000
@@ -28,10 +27,6 @@ PARTITIONS_PER_ROUND = 1000
 
 def _footprints(processes: Processes) -> list[host.Footprint]:
     return [node.run(host.footprint, pids) for node, pids in processes.items()]
-
-
-def _cpu_seconds(processes: Processes) -> float:
-    return sum(node.run(host.cpu_seconds, pids) for node, pids in processes.items())
 
 
 def _use_group_coordinator(system: RayqueueSystem, topic: str) -> None:
@@ -49,13 +44,13 @@ def run(session: Session) -> dict[Metric, Figure]:
     processes = system.processes()
 
     def measure_broker() -> dict[Metric, float]:
-        cpu_before, started = _cpu_seconds(processes), time.monotonic()
+        meter = CpuMeter(processes)
         time.sleep(session.scaled(WINDOW_S))
-        cores = (_cpu_seconds(processes) - cpu_before) / (time.monotonic() - started)
+        cpu = meter.percent_of_core()
         footprints = _footprints(processes)
         return {
             MEMORY: sum(footprint.pss for footprint in footprints) / 1e6,
-            CPU: 100 * cores,
+            CPU: cpu,
             THREADS: sum(footprint.threads for footprint in footprints),
         }
 

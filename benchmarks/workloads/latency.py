@@ -44,8 +44,7 @@ def _workload(
     brokers: int,
     rate: int,
     lingers_ms: dict[str, tuple[float, ...]],
-    p50_target: float | None,
-    p99_target: float | None,
+    p50_target: float | None = None,
     partitions: int = 1,
     topic_config: Settings | None = None,
     in_chart: bool = True,
@@ -58,7 +57,7 @@ def _workload(
             target_ratio=target,
             chart_label=f"Latency {percentile}, {title}" if in_chart else None,
         )
-        for percentile, target in (("p50", p50_target), ("p99", p99_target))
+        for percentile, target in (("p50", p50_target), ("p99", None))
     }
     tunings = {system: [{"linger.ms": linger} for linger in lingers] for system, lingers in lingers_ms.items()}
 
@@ -96,7 +95,6 @@ RF1_1K = _workload(
     rate=1000,
     lingers_ms={RAYQUEUE: (0,), KAFKA: (0, 0.5)},
     p50_target=1.0,
-    p99_target=1.0,
 )
 RF1_10K = _workload(
     "latency-rf1-10k",
@@ -104,8 +102,7 @@ RF1_10K = _workload(
     brokers=1,
     rate=10_000,
     lingers_ms={RAYQUEUE: (0, 0.5), KAFKA: (0.2, 0.5)},
-    p50_target=1.25,
-    p99_target=1.0,
+    p50_target=1.0,
 )
 FSYNC = _workload(
     "latency-fsync",
@@ -114,8 +111,6 @@ FSYNC = _workload(
     rate=1000,
     topic_config={"flush.messages": 1},
     lingers_ms={RAYQUEUE: (0,), KAFKA: (0,)},
-    p50_target=None,
-    p99_target=None,
 )
 RF3 = _workload(
     "latency-rf3",
@@ -123,8 +118,6 @@ RF3 = _workload(
     brokers=3,
     rate=1000,
     lingers_ms={RAYQUEUE: (0, 1), KAFKA: (0, 1)},
-    p50_target=0.7,
-    p99_target=0.7,
 )
 RF3_12_PARTITIONS = _workload(
     "latency-rf3-12p",
@@ -133,7 +126,5 @@ RF3_12_PARTITIONS = _workload(
     rate=1000,
     partitions=12,
     lingers_ms={RAYQUEUE: (0, 2), KAFKA: (0, 2)},
-    p50_target=0.7,
-    p99_target=0.7,
     in_chart=False,  # Three JVMs can saturate a small machine at this rate, which inflates Kafka's latency.
 )

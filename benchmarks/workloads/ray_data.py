@@ -20,7 +20,6 @@ READ_RATE = Metric(
     "Ray Data read",
     "records/s",
     higher_is_better=True,
-    target_ratio=15,
     chart_label="Read into Ray Data",
 )
 

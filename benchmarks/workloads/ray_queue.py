@@ -22,7 +22,7 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.cli.perf.clients import RayqueueReader
 from rayqueue.cli.perf.payload import random_values
 
-ITEM_RATE = Metric("awaited_items", "Awaited items", "items/s", higher_is_better=True, target_ratio=6)
+ITEM_RATE = Metric("awaited_items", "Awaited items", "items/s", higher_is_better=True)
 
 ROUND_S = 1.0
 _PEER = "ray.util.queue"

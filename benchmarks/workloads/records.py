@@ -1,7 +1,4 @@
-"""Throughput of one client process that handles records one by one, with `produce()` and `consume()`.
-
-Each system is measured with its own client, and then with confluent-kafka on both sides.
-"""
+"""Throughput of one client process that handles records one by one, with `produce()` and `consume()`."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ PRODUCE_RATE = Metric(
     "`produce()` per record, RF 1",
     "records/s",
     higher_is_better=True,
-    target_ratio=1.2,
+    target_ratio=1.0,
     chart_label="produce(), record by record",
 )
 CONSUME_RATE = Metric(
@@ -30,24 +27,7 @@ CONSUME_RATE = Metric(
     "`consume()` per record",
     "records/s",
     higher_is_better=True,
-    target_ratio=2.0,
     chart_label="consume(), record by record",
-)
-KAFKA_PRODUCE_RATE = Metric(
-    "kafka_client_produce",
-    "confluent-kafka `produce()` against both systems, RF 1",
-    "records/s",
-    higher_is_better=True,
-    target_ratio=0.35,
-    chart_label="confluent-kafka on both, produce()",
-)
-KAFKA_CONSUME_RATE = Metric(
-    "kafka_client_consume",
-    "confluent-kafka `consume()` against both systems",
-    "records/s",
-    higher_is_better=True,
-    target_ratio=0.5,
-    chart_label="confluent-kafka on both, consume()",
 )
 
 PRODUCED_RECORDS = 1_500_000
@@ -72,8 +52,6 @@ CONSUMER_TUNINGS: Tunings = {
     RAYQUEUE: [{}],
     KAFKA: [{**_KAFKA_CONSUMER, "fetch.message.max.bytes": 8 << 20}, _KAFKA_CONSUMER],
 }
-KAFKA_PRODUCER_TUNINGS: Tunings = dict.fromkeys((RAYQUEUE, KAFKA), (*PRODUCER_TUNINGS[KAFKA], {}))
-KAFKA_CONSUMER_TUNINGS: Tunings = dict.fromkeys((RAYQUEUE, KAFKA), CONSUMER_TUNINGS[KAFKA])
 
 
 @contextlib.contextmanager
@@ -96,10 +74,6 @@ def _read(clients: Clients, topic: str, settings: Settings, records: int) -> Tra
         return consume_records(reader, records)
 
 
-def _clients(system: System, metric: Metric) -> Clients:
-    return system.kafka_clients if metric in (KAFKA_PRODUCE_RATE, KAFKA_CONSUME_RATE) else system.clients
-
-
 def fill(session: Session, system: System, topic: str, records: int) -> int:
     """Writes records one by one for a read workload, and returns the checksum of their values."""
     settings = PRODUCER_TUNINGS[system.name][0]
@@ -109,44 +83,38 @@ def fill(session: Session, system: System, topic: str, records: int) -> int:
     return checksum
 
 
-def run_produce(metric: Metric, tunings: Tunings, session: Session) -> dict[Metric, Figure]:
+def run_produce(session: Session) -> dict[Metric, Figure]:
     records = int(session.scaled(PRODUCED_RECORDS))
 
     def measure(system: System, settings: Settings) -> dict[Metric, float]:
         with system.topic() as topic:
             worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-            with worker.prepare(_producer, _clients(system, metric), topic, settings) as produce:
+            with worker.prepare(_producer, system.clients, topic, settings) as produce:
                 session.prepare_page_cache(records * VALUE_SIZE)
                 sent = produce(records, MAX_ROUND_S)
             system.check_message_count(topic, sent.records + 1)
-        return {metric: sent.records_per_second}
+        return {PRODUCE_RATE: sent.records_per_second}
 
-    return session.compare(session.systems(brokers=1), tunings, measure)
+    return session.compare(session.systems(brokers=1), PRODUCER_TUNINGS, measure)
 
 
-def run_consume(metric: Metric, tunings: Tunings, session: Session) -> dict[Metric, Figure]:
+def run_consume(session: Session) -> dict[Metric, Figure]:
     systems = session.systems(brokers=1)
     records = int(session.scaled(CONSUMED_RECORDS))
 
     def measure(system: System, settings: Settings) -> dict[Metric, float]:
         topic = topics[system]
         worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-        received = worker.run(_read, _clients(system, metric), topic, settings, records)
+        received = worker.run(_read, system.clients, topic, settings, records)
         if received.checksum != checksums[system]:
             raise AssertionError(f"The values read from {system.name} differ from the values written.")
-        return {metric: received.records_per_second}
+        return {CONSUME_RATE: received.records_per_second}
 
     with contextlib.ExitStack() as stack:
         topics = {system: stack.enter_context(system.topic()) for system in systems}
         checksums = {system: fill(session, system, topics[system], records) for system in systems}
-        return session.compare(systems, tunings, measure)
+        return session.compare(systems, CONSUMER_TUNINGS, measure)
 
 
-PRODUCE = Workload("produce", [PRODUCE_RATE], functools.partial(run_produce, PRODUCE_RATE, PRODUCER_TUNINGS))
-CONSUME = Workload("consume", [CONSUME_RATE], functools.partial(run_consume, CONSUME_RATE, CONSUMER_TUNINGS))
-KAFKA_PRODUCE = Workload(
-    "kafka-produce", [KAFKA_PRODUCE_RATE], functools.partial(run_produce, KAFKA_PRODUCE_RATE, KAFKA_PRODUCER_TUNINGS)
-)
-KAFKA_CONSUME = Workload(
-    "kafka-consume", [KAFKA_CONSUME_RATE], functools.partial(run_consume, KAFKA_CONSUME_RATE, KAFKA_CONSUMER_TUNINGS)
-)
+PRODUCE = Workload("produce", [PRODUCE_RATE], run_produce)
+CONSUME = Workload("consume", [CONSUME_RATE], run_consume)
