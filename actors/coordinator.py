@@ -725,10 +725,10 @@ class ArrowSchemas:
             for name, column in LogSchema(schema).declared.items()
         }
 
-    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange]) -> dict[str, str]:
+    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange], max_record_bytes: int) -> dict[str, str]:
         """Checks changes, and returns the new name of each column that remains.
 
         Raises:
             IncompatibleSchema: A change breaks a rule.
         """
-        return evolve(schema, changes)
+        return evolve(schema, changes, max_record_bytes)

@@ -11,12 +11,12 @@ Source: the Apache Iceberg table specification ("Schema Evolution" and "Column P
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
 from rayqueue.errors import IncompatibleSchema
-from rayqueue.format.column_types import ColumnType, is_list, with_fields
+from rayqueue.format.column_types import MAX_DEPTH, ColumnType, is_list, with_fields
 from rayqueue.format.schema_changes import (
     ROOT_ID,
     AddField,
@@ -29,6 +29,9 @@ from rayqueue.format.schema_changes import (
 )
 from rayqueue.format.schemas import deserialize_schema
 
+# A description of a change shortens each name to this many characters.
+_MAX_DESCRIBED_LENGTH = 200
+
 
 class SchemaField:
     """A field at any depth, or the root whose children are the topic's columns. Only `FieldTree` modifies it.
@@ -36,6 +39,7 @@ class SchemaField:
     Attributes:
         id: The id, which is the same in every version of the schema.
         parent: The field that contains this one, or None for the root.
+        depth: The number of types that enclose the field. It is 0 for a column.
         type: The declared type of a leaf, without its extension type. For any other field, it only determines the kind
             of container, because `children` describes the content.
         children: The fields of a struct, the item of a list, or the key and the value of a map.
@@ -46,6 +50,7 @@ class SchemaField:
     def __init__(self, field_id: int, parent: SchemaField | None, field: pa.Field) -> None:
         self.id = field_id
         self.parent = parent
+        self.depth: int = -1 if parent is None else parent.depth + 1
         self.name: str = field.name
         self.type: pa.DataType = field.type
         self.nullable: bool = field.nullable
@@ -72,12 +77,20 @@ class SchemaField:
     @property
     def path(self) -> str:
         """The names from the column down to this field, joined by dots. Items of lists and maps have no name."""
+        return ".".join(self._names())
+
+    @property
+    def short_path(self) -> str:
+        """The `path` with its long names shortened, so that the text for many changes stays small."""
+        return ".".join(name[:_MAX_DESCRIBED_LENGTH] for name in self._names())
+
+    def _names(self) -> Iterable[str]:
         names, field = [], self
         while field.parent is not None:
             if field.parent.is_struct:
                 names.append(field.name)
             field = field.parent
-        return ".".join(reversed(names))
+        return reversed(names)
 
     def child_path(self, name: str) -> str:
         """Returns the `path` that a field of this struct has if it has the given name."""
@@ -116,6 +129,8 @@ class FieldTree:
 
     def _create(self, parent: SchemaField | None, field: pa.Field) -> SchemaField:
         created = SchemaField(len(self.fields), parent, field)
+        if created.depth > MAX_DEPTH:
+            raise incompatible(created.path, f"it would be nested more than {MAX_DEPTH} levels deep")
         self.fields.append(created)
         created.children = [self._create(created, child) for child in child_fields(field)]
         return created
@@ -124,8 +139,8 @@ class FieldTree:
         """Returns the declared columns, whose extension types are opaque."""
         return pa.schema([child.to_field() for child in self.root.children])
 
-    def apply(self, changes: Sequence[FieldChange], is_complete: bool = True) -> list[str]:
-        """Makes this tree the next version, and returns one sentence for each change.
+    def apply(self, changes: Iterable[FieldChange], is_complete: bool = True) -> None:
+        """Makes this tree a later version.
 
         Names must be distinct only after the last change, so two fields can exchange their names. If
         `is_complete` is false, further changes belong to the same version, and the names are not checked.
@@ -134,50 +149,61 @@ class FieldTree:
             IncompatibleSchema: A change breaks a rule. The tree must not be used afterwards.
         """
         changed_structs: dict[SchemaField, None] = {}
-        descriptions = []
         for change in changes:
-            field, description = self._apply(change)
-            descriptions.append(description)
+            field = self._apply(change)
             if isinstance(change, (AddField, RenameField, DropField)):
                 assert field.parent is not None
                 changed_structs[field.parent] = None
         for struct in changed_structs if is_complete else ():
             _check_names(struct)
-        return descriptions
 
-    def _apply(self, change: FieldChange) -> tuple[SchemaField, str]:
-        """Returns the changed field and the description of the change."""
+    def apply_and_describe(self, change: FieldChange) -> str:
+        """Applies a change that has been accepted before, and returns a sentence that describes it."""
+        if isinstance(change, (RenameField, WidenField)):
+            old = self.fields[change.field_id]
+            old_path, old_type = old.short_path, old.type
+        field = self._apply(change)
+        path = field.short_path
         match change:
             case AddField():
-                field = self._add(self._struct(change.parent_id), _parse_field(change.field))
-                return field, f"Added {field.path} ({ColumnType(field.to_field())})."
+                return f"Added {path} ({ColumnType(field.to_field())})."
+            case RenameField():
+                return f"Renamed {old_path} to {path}."
+            case DropField():
+                return f"Dropped {path}."
+            case WidenField():
+                return f"Widened {path} from {old_type} to {field.type}."
+            case MakeOptional():
+                return f"Made {path} optional."
+            case ReorderFields():
+                return f"Reordered the fields of {path}." if field.parent else "Reordered the columns."
+
+    def _apply(self, change: FieldChange) -> SchemaField:
+        """Returns the changed field."""
+        match change:
+            case AddField():
+                field = self._add(self._struct(change.parent_id), parse_field(change.field))
             case RenameField():
                 field, parent = self._struct_member(change.field_id)
-                old_path = field.path
                 parent.former_names[field.name] = field
                 field.name = change.name
-                return field, f"Renamed {old_path} to {field.path}."
             case DropField():
                 field, parent = self._struct_member(change.field_id)
                 parent.children.remove(field)
                 parent.former_names[field.name] = field
                 for nested in field.walk():
                     nested.dropped = True
-                return field, f"Dropped {field.path}."
             case WidenField():
-                field = self._changeable(change.field_id)
-                old, new = field.to_field(), _parse_field(change.field)
-                check_widening(field.path, old, new)
+                field, new = self._changeable(change.field_id), parse_field(change.field)
+                check_widening(field, new)
                 field.type = new.type
-                return field, f"Widened {field.path} from {old.type} to {new.type}."
             case MakeOptional():
                 field = self._changeable(change.field_id)
                 field.nullable = True
-                return field, f"Made {field.path} optional."
             case ReorderFields():
-                struct = self._struct(change.parent_id)
-                _reorder(struct, change.names)
-                return struct, f"Reordered the fields of {struct.path}." if struct.parent else "Reordered the columns."
+                field = self._struct(change.parent_id)
+                _reorder(field, change.names)
+        return field
 
     def _add(self, parent: SchemaField, field: pa.Field) -> SchemaField:
         if not field.nullable:
@@ -228,13 +254,13 @@ def child_fields(field: pa.Field) -> list[pa.Field]:
     return [kind.field(index) for index in range(kind.num_fields)]
 
 
-def check_widening(path: str, old: pa.Field, new: pa.Field) -> None:
+def check_widening(old: SchemaField, new: pa.Field) -> None:
     """Raises `IncompatibleSchema` unless the type of `new` is a wider number of the same kind as that of `old`."""
     if old.metadata or new.metadata or not _is_wider(old.type, new.type):
         raise incompatible(
-            path,
-            f"the type {ColumnType(old)} cannot become {ColumnType(new)}. Only an integer, a float or a decimal can "
-            "become a wider one of the same kind. Add a field with another name instead",
+            old.path,
+            f"the type {ColumnType(old.to_field())} cannot become {ColumnType(new)}. Only an integer, a float or a "
+            "decimal can become a wider one of the same kind. Add a field with another name instead",
         )
 
 
@@ -250,7 +276,7 @@ def _is_wider(old: pa.DataType, new: pa.DataType) -> bool:
     return False
 
 
-def _parse_field(data: bytes) -> pa.Field:
+def parse_field(data: bytes) -> pa.Field:
     """Returns the field of a change, with no metadata other than that of its type."""
     columns = deserialize_schema(data)
     if len(columns) != 1:

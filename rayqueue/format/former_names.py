@@ -61,7 +61,9 @@ class FormerNames:
             ConflictingNames: Two names of a field have different values, and neither of them is None.
         """
         if self._items is None:
-            return self._translate_mapping(value) if isinstance(value, Mapping) else value
+            if isinstance(value, Mapping):
+                return self._translate_mapping(value)
+            return list(self._translate_mapping(dict(value)).items()) if _is_struct_as_pairs(value) else value
         translate = self._items.translate_value
         if self._field.is_map and isinstance(value, Mapping):
             return {key: translate(item) for key, item in value.items()}
@@ -93,7 +95,7 @@ class FormerNames:
         """Returns the fields of a struct or a table, and their arrays or chunked arrays, with current names.
 
         Raises:
-            ConflictingNames: Two names of a field have different values, and neither of them has only nulls.
+            ConflictingNames: Two names of a field have different values in a row, and neither of them is null.
         """
         new_fields: list[pa.Field] = []
         new_columns: list[Any] = []
@@ -111,8 +113,10 @@ class FormerNames:
                 new_columns.append(column)
             elif new_columns[position].null_count == len(column):
                 new_fields[position], new_columns[position] = renamed, column
-            elif column.null_count < len(column) and not column.equals(new_columns[position]):
-                raise ConflictingNames(self._field.child_path(name), given if given != name else field.name)
+            elif column.null_count < len(column):
+                new_columns[position] = _merge(new_columns[position], column)
+                if new_columns[position] is None:
+                    raise ConflictingNames(self._field.child_path(name), given if given != name else field.name)
         return new_fields, new_columns
 
     def _translate_column(self, column: Any) -> Any:
@@ -138,8 +142,28 @@ class FormerNames:
         return with_children(array, with_fields(kind, [kind.field(0).with_type(items.type)]), [items])
 
 
+def _merge(first: Any, second: Any) -> Any:
+    """Fills the nulls of an array or a chunked array from another one. Returns None if their values differ in a row."""
+    if first.type != second.type:
+        return None
+    has_first, has_second = (np.asarray(column.is_valid()) for column in (first, second))
+    if not first.filter(has_first & has_second).equals(second.filter(has_first & has_second)):
+        return None
+    rows = np.arange(len(first)) + np.where(has_first, 0, len(first))
+    if isinstance(first, pa.ChunkedArray):
+        return pa.chunked_array([*first.chunks, *second.chunks]).take(rows)
+    return pa.concat_arrays([first, second]).take(rows)
+
+
 def _is_pair(value: Any) -> bool:
     return isinstance(value, (list, tuple)) and len(value) == 2
+
+
+def _is_struct_as_pairs(value: Any) -> bool:
+    """Returns whether a value is a list of pairs with distinct names."""
+    if not isinstance(value, (list, tuple)) or not all(_is_pair(pair) and isinstance(pair[0], str) for pair in value):
+        return False
+    return len(dict(value)) == len(value)
 
 
 def _equal(left: Any, right: Any) -> bool:

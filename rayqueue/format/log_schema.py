@@ -19,9 +19,10 @@ Tombstones and rescued records can have nulls in required columns.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import math
+from collections.abc import Collection, Hashable, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -39,10 +40,19 @@ from rayqueue.format.batch_header import (
     BatchLayout,
 )
 from rayqueue.format.column_types import ColumnType, boolean_values, fixed_width_values, validity
-from rayqueue.format.fields import FieldTree, SchemaField
+from rayqueue.format.fields import FieldTree, SchemaField, incompatible
 from rayqueue.format.former_names import FormerNames
 from rayqueue.format.ipc import check_schema_message
-from rayqueue.format.schema_changes import MAX_FIELD_IDS, UNTYPED, AddField, FieldChange, SchemaDefinition, WidenField
+from rayqueue.format.row_sizes import null_size
+from rayqueue.format.schema_changes import (
+    MAX_FIELD_IDS,
+    MAX_SCHEMA_BYTES,
+    UNTYPED,
+    AddField,
+    FieldChange,
+    SchemaDefinition,
+    WidenField,
+)
 from rayqueue.format.schemas import (
     DEFAULT_SCHEMA,
     HEADERS_TYPE,
@@ -52,6 +62,7 @@ from rayqueue.format.schemas import (
     log_field,
     metadata_column,
     rejecting_invalid_schemas,
+    serialize_schema,
     sparse_schema,
 )
 
@@ -119,6 +130,7 @@ class LogSchema:
         root: The user's columns with their field ids. For an untyped topic, they are `key`, `value` and `headers`.
         declared: The declared type of each of these columns, in their order. Extension types are opaque.
         names: The names of the metadata columns.
+        conversions: The cache of the module `projection`. A global cache would keep evicted versions in memory.
     """
 
     def __init__(self, definition: SchemaDefinition) -> None:
@@ -128,7 +140,9 @@ class LogSchema:
         self.root: SchemaField = field_tree(definition).root
         self.declared = {child.name: ColumnType(child.to_field()) for child in self.root.children}
         self.names = MetadataColumns.for_columns({*self.declared, *self.root.former_names} if self.typed else ())
+        self.conversions: dict[Hashable, Any] = {}
         self._stored: dict[int, pa.Schema] = {}
+        self._counts: dict[int, tuple[int, int]] = {}
 
     @cached_property
     def former_names(self) -> FormerNames | None:
@@ -159,6 +173,21 @@ class LogSchema:
         fields.append(pa.field(self.names.timestamp, TIMESTAMP_TYPE, nullable=False))
         fields += [field for bit, field in self.names.optional_fields() if attributes & bit]
         return pa.schema(fields, {_VERSION_KEY: b"%d" % self.version})
+
+    def count_nodes_and_buffers(self, attributes: int) -> tuple[int, int]:
+        """Returns the number of field nodes and of buffers in an IPC message with the given optional columns.
+
+        The numbers are fixed, because a log schema has no dictionaries and no view types.
+        """
+        if attributes not in self._counts:
+            nodes, buffers, remaining = 0, 0, list(self.stored(attributes).types)
+            while remaining:
+                kind = remaining.pop()
+                nodes += 1
+                buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
+                remaining += [kind.field(index).type for index in range(kind.num_fields)]
+            self._counts[attributes] = nodes, buffers
+        return self._counts[attributes]
 
     def attributes_of(self, batch: pa.RecordBatch) -> int:
         """Returns the bits of the optional columns that a batch of this version has. It must not be sparse."""
@@ -322,7 +351,9 @@ class SchemaHistory:
                 f"Schema version {version} is unknown. The latest known version is {definition.version}."
             )
         schema = LogSchema(definition.at_version(version)) if version else UNTYPED_SCHEMA
-        versions = self._versions if len(self._versions) < _MAX_CACHED_VERSIONS else {}
+        versions = self._versions
+        if len(versions) >= _MAX_CACHED_VERSIONS:  # The current version stays, because an event loop would rebuild it.
+            versions = {number: kept for number, kept in versions.items() if number == self.latest}
         self._versions = {**versions, version: schema}
         return schema
 
@@ -340,13 +371,19 @@ def field_tree(definition: SchemaDefinition) -> FieldTree:
     if not definition.typed:
         return FieldTree(DEFAULT_SCHEMA.remove(DEFAULT_SCHEMA.get_field_index("timestamp")))
     tree = FieldTree(deserialize_schema(definition.first_columns))
-    for update in definition.updates:
-        tree.apply(update.changes)
+    tree.apply(change for update in definition.updates for change in update.changes)
     return tree
 
 
-def evolve(definition: SchemaDefinition, changes: Sequence[FieldChange]) -> dict[str, str]:
+def evolve(
+    definition: SchemaDefinition, changes: Sequence[FieldChange], max_record_bytes: float = math.inf
+) -> dict[str, str]:
     """Checks the changes of a client, which may be hostile, against the current version of a typed topic.
+
+    Args:
+        definition: The topic's definition.
+        changes: The changes that lead to the next version.
+        max_record_bytes: The topic's `max.message.bytes`.
 
     Returns:
         The new name of each column that remains, by its current name.
@@ -368,12 +405,33 @@ def evolve(definition: SchemaDefinition, changes: Sequence[FieldChange]) -> dict
                     f"The topic would have {len(tree.fields)} fields, including nested and dropped ones, but the limit "
                     f"is {MAX_FIELD_IDS}. Put further fields into a JSON column, or create a new topic."
                 )
-            check_columns(tree.columns())
+            new_columns = tree.columns()
+            size = len(serialize_schema(new_columns))
+            if size > MAX_SCHEMA_BYTES:
+                raise IncompatibleSchema(
+                    f"The schema would have {size} bytes, but the limit is {MAX_SCHEMA_BYTES}. Use fewer fields or "
+                    "shorter names."
+                )
+            check_columns(new_columns)
+            for field in tree.fields[id_count:]:
+                if field.parent is not None and field.parent.id < id_count:
+                    _check_null_size(field, max_record_bytes)
     except IncompatibleSchema:
         raise
     except SchemaMismatch as error:
         raise IncompatibleSchema(str(error)) from error
     return {name: column.name for name, column in columns.items() if not column.dropped}
+
+
+def _check_null_size(field: SchemaField, max_record_bytes: float) -> None:
+    """Rejects a new field with which no record could be written. Readers must also create its nulls for old records."""
+    size = null_size(ColumnType(field.to_field()).storage)
+    if size > max_record_bytes:
+        raise incompatible(
+            field.path,
+            f"its type has a fixed size, so even a null takes {size:.0f} bytes, which exceeds the topic's "
+            f"max.message.bytes ({max_record_bytes}). Raise that setting first, or use a type of variable size",
+        )
 
 
 def timestamp_position(column_count: int, attributes: int) -> int:

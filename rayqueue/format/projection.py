@@ -9,7 +9,7 @@ Source: the Apache Iceberg table specification ("Column Projection").
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from typing import Any, TypeVar
 
 import pyarrow as pa
 
@@ -25,6 +25,9 @@ from rayqueue.format.schemas import nulls
 
 # `Projection.apply_in_slices` divides a batch so that the nulls of one slice take at most about this much memory.
 _MAX_NULL_BYTES = 16 << 20
+_MAX_CACHED_CONVERSIONS = 32
+
+T = TypeVar("T")
 
 # Returns a number of nulls of a type.
 _Nulls = Callable[[int, pa.DataType], pa.Array]
@@ -53,6 +56,7 @@ class Projection:
         fields = [every_column.field(name) for name in columns]
         self._source = source
         self._key = target.names.key if record_keys and target.key_column else None
+        self._tombstone = target.names.tombstone
         self._changed: dict[str, tuple[SchemaField, SchemaField]] = {}
         self.sources: dict[str, str] = {}
 
@@ -93,7 +97,7 @@ class Projection:
             if field.name == self._key:
                 arrays.append(self._source.record_keys(batch))
             elif field.name not in self.sources:
-                is_flag = not field.nullable and pa.types.is_boolean(field.type)
+                is_flag = field.name == self._tombstone
                 arrays.append(_all_false(batch.num_rows) if is_flag else create_nulls(batch.num_rows, field.type))
             elif field.name in self._changed:
                 column = batch.column(self.sources[field.name])
@@ -106,11 +110,18 @@ class Projection:
         """Converts batches that have exactly the columns in `decoded`. The result can have more batches.
 
         A null takes as much memory as a value if its type has a fixed size. Old batches of narrow rows could therefore
-        grow enormously when a wide column is added. Their slices share one array of nulls instead.
+        grow enormously when a wide column is added. All batches and their slices share their nulls instead.
         """
         if self._is_identity:
             return batches
-        shared_nulls = lru_cache(maxsize=None)(nulls)
+        longest: dict[pa.DataType, pa.Array] = {}
+
+        def shared_nulls(count: int, kind: pa.DataType) -> pa.Array:
+            array = longest.get(kind)
+            if array is None or len(array) < count:
+                array = longest[kind] = nulls(count if array is None else max(count, 2 * len(array)), kind)
+            return array.slice(0, count)
+
         converted = []
         for batch in batches:
             rows = batch.num_rows
@@ -129,10 +140,20 @@ class Projection:
         return int(size)
 
 
-@lru_cache(maxsize=256)
+def _cached(create: Callable[..., T], source: LogSchema, *arguments: Any) -> T:
+    """Returns `create(source, *arguments)`. The result is cached for as long as `source` is."""
+    cache, key = source.conversions, (create, arguments)
+    conversion: T | None = cache.get(key)
+    if conversion is None:
+        if len(cache) >= _MAX_CACHED_CONVERSIONS:
+            cache.clear()
+        conversion = cache[key] = create(source, *arguments)
+    return conversion
+
+
 def projection(source: LogSchema, attributes: int, target: LogSchema, columns: tuple[str, ...]) -> Projection:
     """Returns a cached `Projection` for readers, in which the column `key` is the key of the record."""
-    return Projection(source, attributes, target, columns)
+    return _cached(Projection, source, attributes, target, columns)
 
 
 def read_batches(
@@ -180,14 +201,11 @@ class LayoutConverter:
         return pa.RecordBatch.from_arrays(self._projection.apply(batch).columns, schema=self._schema)
 
 
-@lru_cache(maxsize=256)
-def _layout_converter(source: LogSchema, old: int, target: LogSchema, new: int) -> LayoutConverter:
-    return LayoutConverter(source, old, target, new)
-
-
 def layout_converter(source: LogSchema, old_attributes: int, target: LogSchema, new_attributes: int) -> LayoutConverter:
     """Returns a cached `LayoutConverter`."""
-    return _layout_converter(source, old_attributes & LAYOUT_ATTRIBUTES, target, new_attributes & LAYOUT_ATTRIBUTES)
+    return _cached(
+        LayoutConverter, source, old_attributes & LAYOUT_ATTRIBUTES, target, new_attributes & LAYOUT_ATTRIBUTES
+    )
 
 
 def _ids(field: SchemaField) -> list[int]:

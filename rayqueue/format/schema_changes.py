@@ -22,6 +22,10 @@ UNTYPED_VERSION = 0
 MAX_SCHEMA_VERSIONS = 1000
 # The limit for the number of field ids of a topic. It counts nested fields and dropped fields.
 MAX_FIELD_IDS = 10_000
+# The limit for the number of all changes of a topic. Servers replay them on their event loop.
+MAX_CHANGES = 3000
+# The limit for the serialized columns of one version. It also keeps the metadata of a stored batch below 1 MiB.
+MAX_SCHEMA_BYTES = 256 * 1024
 # The limit for the size of all changes of a topic, which every client of the topic receives with its metadata.
 MAX_HISTORY_BYTES = 512 * 1024
 

@@ -154,9 +154,6 @@ class ChangeResponse(ApiMessage):
 
 # --- Topics ---
 
-# The limit for all schemas of one request together. It also keeps the metadata of a stored batch below 1 MiB.
-MAX_SCHEMA_BYTES = 256 * 1024
-
 
 class ReplicaAssignment(ApiMessage):
     """The brokers that the caller chose for a new partition, with the preferred leader first, and its slot on them."""

@@ -116,6 +116,26 @@ def test_two_names_of_one_field_must_agree(env: Env) -> None:
     assert values(env, topic) == [{"distance": 1}] * 6
 
 
+def test_rows_of_one_table_can_use_different_names_of_a_field(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"km": pa.int64(), "start": pa.struct({"city": pa.string()})}))
+    env.admin.alter_topic_schema(topic, rename={"km": "distance", "start.city": "town"})
+    rows = [{"km": 1, "start": {"city": "Oslo"}}, {"distance": 2, "start": {"town": "Rome"}}, {"km": 3, "distance": 3}]
+    producer = env.producer()
+    for data in (rows, pa.Table.from_struct_array(pa.array(rows)), pa.RecordBatch.from_struct_array(pa.array(rows))):
+        producer.produce_batch(topic, data).result(TIMEOUT)
+    expected = [(1, {"town": "Oslo"}), (2, {"town": "Rome"}), (3, None)]
+    assert [(row["distance"], row["start"]) for row in values(env, topic)] == expected * 3
+
+
+def test_former_names_apply_to_pairs_and_to_the_argument_key_column(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"id": pa.int8(), "start": PLACE}), key_column="id")
+    env.admin.alter_topic_schema(topic, rename={"id": "ride", "start.city": "town"}, drop=["start.zip"])
+    row, producer = {"id": 1, "start": list(OSLO.items())}, env.producer()
+    producer.produce(topic, row)
+    producer.produce_batch(topic, [row], key_column="id").result(TIMEOUT)
+    assert values(env, topic) == [{"ride": 1, "start": {"town": "Oslo"}}] * 2
+
+
 def test_table_with_only_dropped_columns_keeps_its_rows(env: Env) -> None:
     topic = env.topic(schema=pa.schema({"a": pa.int64(), "b": pa.int64()}))
     env.admin.alter_topic_schema(topic, drop=["a"])
@@ -166,6 +186,12 @@ def test_metadata_column_keeps_its_name_when_a_column_with_that_name_is_dropped(
     assert table.to_pylist() == [{"_offset": 0, "_key": None}]
 
 
+def test_change_reports_that_a_column_takes_the_name_of_a_metadata_column(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"a": pa.int8()}))
+    _, consequence = env.admin.alter_topic_schema(topic, add={"key": pa.string()}, dry_run=True).changes
+    assert "_key" in consequence
+
+
 def test_key_column_and_partition_by_follow_their_fields(env: Env) -> None:
     schema = pa.schema({"id": pa.int16(), "city": pa.string()})
     by_key = env.topic(5, schema=schema, key_column="id")
@@ -193,6 +219,7 @@ def test_key_column_and_partition_by_follow_their_fields(env: Env) -> None:
         ({"add": {"note.x": pa.int8()}}, "note"),
         ({"add": {"end.city": pa.string()}}, "end"),
         ({"add": {"x": pa.dense_union([pa.field("a", pa.int8())])}}, "x"),
+        ({"add": {"stops.image": pa.fixed_shape_tensor(pa.uint8(), [1024, 1024, 3])}}, "stops.image"),
         ({"rename": {"start.city": "zip"}}, "start.zip"),
         ({"rename": {"kms": "distance"}}, "kms"),
         ({"rename": {"note": "text"}, "drop": ["note"]}, "note"),

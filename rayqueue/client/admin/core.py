@@ -80,7 +80,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import LogSchema, evolve, field_tree
-from rayqueue.format.schema_changes import SchemaUpdate
+from rayqueue.format.schema_changes import MAX_SCHEMA_BYTES, SchemaUpdate
 from rayqueue.format.schemas import (
     deserialize_schema,
     serialize_schema,
@@ -97,7 +97,6 @@ from rayqueue.protocol.controller import (
     DELETE_TOPICS,
     DESCRIBE_CLUSTER_CONFIG,
     ELECT_LEADERS,
-    MAX_SCHEMA_BYTES,
     METADATA,
     REASSIGN_PARTITIONS,
     AlterClusterConfigRequest,

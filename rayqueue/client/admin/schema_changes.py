@@ -16,7 +16,7 @@ from rayqueue.client.values.tables import pandas_field
 from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
-from rayqueue.format.log_schema import evolve, field_tree
+from rayqueue.format.log_schema import MetadataColumns, evolve, field_tree
 from rayqueue.format.schema_changes import (
     AddField,
     DropField,
@@ -121,11 +121,21 @@ def describe_versions(definition: SchemaDefinition) -> list[SchemaVersion]:
     versions = [SchemaVersion(1, [], None, first.key_column or None, first)]
     for number, update in enumerate(definition.updates, start=2):
         timestamp = datetime.fromtimestamp(update.timestamp_ms / 1000, UTC)
-        changes = tree.apply(update.changes)
+        old_names = _metadata_columns(tree)
+        changes = list(map(tree.apply_and_describe, update.changes))
+        changes += [
+            f"The metadata column {old} is now named {new}."
+            for old, new in zip(old_names, _metadata_columns(tree), strict=True)
+            if old != new
+        ]
         versions.append(
             SchemaVersion(number, changes, timestamp, update.key_column or None, definition.at_version(number))
         )
     return versions
+
+
+def _metadata_columns(tree: FieldTree) -> MetadataColumns:
+    return MetadataColumns.for_columns({*(column.name for column in tree.root.children), *tree.root.former_names})
 
 
 def key_columns_of_matching_versions(definition: SchemaDefinition, columns: pa.Schema) -> list[str]:
@@ -134,7 +144,7 @@ def key_columns_of_matching_versions(definition: SchemaDefinition, columns: pa.S
         return []
     tree, key_columns = field_tree(definition.at_version(1)), []
     for update in (SchemaUpdate((), definition.first_key_column, 0), *definition.updates):
-        tree.apply(update.changes)
+        tree.apply(update.changes, is_complete=False)
         if [column.name for column in tree.root.children] == columns.names:
             existing = tree.columns()
             if existing == columns and all(map(_same_type, existing, columns)):
@@ -188,7 +198,7 @@ def plan_changes(topic: TopicInfo, edit: SchemaEdit) -> tuple[FieldChange, ...]:
         tree.apply(changes, is_complete=False)
         changes += _Planner(tree).plan_schema(edit.schema)
     # The controller repeats these checks, but its errors do not have the attribute `field`.
-    new_names = evolve(definition, changes)
+    new_names = evolve(definition, changes, int(topic.configs["max.message.bytes"]))
     if definition.key_column and definition.key_column not in new_names:
         raise incompatible(definition.key_column, "it is the topic's key column, which cannot be dropped")
     if (partition_by := topic.configs.get("partition.by")) and partition_by not in new_names:
@@ -290,7 +300,7 @@ class _Planner:
             for old_child, new_child in zip(old.children, child_fields(new), strict=True):
                 self._match(old_child, new_child, widens_only)
         elif not _same_type(old.to_field(), new):
-            check_widening(old.path, old.to_field(), new)
+            check_widening(old, new)
             self._changes.append(WidenField(old.id, serialize_schema(pa.schema([new]))))
 
     def _match_struct(self, old: SchemaField, fields: Sequence[pa.Field], widens_only: bool) -> None:

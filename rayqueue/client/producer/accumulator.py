@@ -197,7 +197,7 @@ class ProducerTopic:
 
     def convert_table(self, data: Any, key_column: str | None = None) -> pa.RecordBatch:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
-        if self.typed and key_column is not None and key_column != self.schema.key_column:
+        if self.typed and key_column is not None and not self._is_key_column(key_column):
             raise SchemaMismatch(
                 f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
                 f"{key_column!r}. Omit key_column."
@@ -207,6 +207,11 @@ class ProducerTopic:
         for columns in converter.schema.limited_columns(table):
             check_row_sizes(columns, self.max_message_bytes, self.name)
         return table
+
+    def _is_key_column(self, name: Any) -> bool:
+        schema = self.schema
+        former_names = schema.former_names.current if schema.former_names and isinstance(name, str) else None
+        return bool((name if former_names is None else former_names.get(name, name)) == schema.key_column)
 
     def partition_column_in(self, schema: LogSchema) -> str | None:
         """Returns the name that `partition_column` has in a version of the schema, or None if it has none."""

@@ -30,7 +30,9 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.schema_changes import (
+    MAX_CHANGES,
     MAX_HISTORY_BYTES,
+    MAX_SCHEMA_BYTES,
     MAX_SCHEMA_VERSIONS,
     FieldChange,
     SchemaDefinition,
@@ -38,7 +40,6 @@ from rayqueue.format.schema_changes import (
 )
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
 from rayqueue.protocol.controller import (
-    MAX_SCHEMA_BYTES,
     AlterConfigRequest,
     AlterSchemaRequest,
     CreateGroupsTopic,
@@ -115,7 +116,7 @@ class Schemas(Protocol):
         """Returns the current columns of a typed topic, and for each whether it can be hashed."""
         ...
 
-    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange]) -> dict[str, str]:
+    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange], max_record_bytes: int) -> dict[str, str]:
         """Checks changes, and returns the new name of each column that remains. Raises `IncompatibleSchema`."""
         ...
 
@@ -400,7 +401,7 @@ def _schema_records(
     if not request.changes:
         raise IncompatibleSchema("The request has no changes.")
     _check_history_size(topic, request.changes)
-    new_names = context.schemas.evolve(schema, request.changes)
+    new_names = context.schemas.evolve(schema, request.changes, state.topic_config(topic).max_message_bytes)
     partition_by = state.configs(topic)["partition.by"]
     if schema.key_column and schema.key_column not in new_names:
         raise IncompatibleSchema(
@@ -424,6 +425,11 @@ def _check_history_size(topic: Topic, changes: Sequence[FieldChange]) -> None:
     advice = "Create a new topic with the schema that you need."
     if topic.schema.version >= MAX_SCHEMA_VERSIONS:
         raise IncompatibleSchema(f"Topic {topic.name!r} has reached {MAX_SCHEMA_VERSIONS} schema versions. {advice}")
+    count = len(changes) + sum(len(update.changes) for update in topic.schema.updates)
+    if count > MAX_CHANGES:
+        raise IncompatibleSchema(
+            f"The schema of topic {topic.name!r} would have {count} changes, but the limit is {MAX_CHANGES}. {advice}"
+        )
     size = len(msgspec.msgpack.encode((topic.schema.updates, changes)))
     if size > MAX_HISTORY_BYTES:
         raise IncompatibleSchema(

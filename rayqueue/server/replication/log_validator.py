@@ -19,8 +19,6 @@ Followers receive batches that a leader has validated, so they check only the CR
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 import google_crc32c
 import msgspec
 import pyarrow as pa
@@ -230,7 +228,7 @@ def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -
     """
     counts, required = (
         (len(message.nodes) // 16, len(message.buffers) // 16),
-        _count_nodes_and_buffers(schema, attributes),
+        schema.count_nodes_and_buffers(attributes),
     )
     if counts != required:
         raise SchemaMismatch(
@@ -281,21 +279,6 @@ def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:
     return ProtocolError(
         f"The attributes {batch.attributes} do not match the batch's compression ({codec}) or its topic."
     )
-
-
-@lru_cache(maxsize=1024)
-def _count_nodes_and_buffers(schema: LogSchema, attributes: int) -> tuple[int, int]:
-    """Returns the number of field nodes and of buffers in an IPC message with the given layout.
-
-    The numbers are fixed, because a log schema has no dictionaries and no view types.
-    """
-    nodes, buffers, remaining = 0, 0, list(schema.stored(attributes).types)
-    while remaining:
-        kind = remaining.pop()
-        nodes += 1
-        buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
-        remaining += [kind.field(index).type for index in range(kind.num_fields)]
-    return nodes, buffers
 
 
 class _MessageFile:
