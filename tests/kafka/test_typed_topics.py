@@ -131,7 +131,7 @@ def test_old_producer_and_old_records_follow_a_schema_change(env):
 
 
 def test_old_records_with_a_huge_new_column_are_fetched_in_parts(env):
-    topic = env.topic(schema=pa.schema({"a": pa.int8()}))
+    topic = env.topic(schema=pa.schema({"a": pa.int8()}), config={"max.message.bytes": 8 << 20})
     env.write_table(topic, pa.table({"a": [1] * 2000}))
     env.admin.alter_topic_schema(topic, add={"embedding": pa.list_(pa.float32(), 1_000_000)})
     records = parse_records(env.connect_to_leader(topic).fetch(topic, 0)["records"])
