@@ -1,0 +1,66 @@
+"""The loops over the bytes of each record: Arrow messages of records, Kafka's records, JSON, and key hashing.
+
+Each function exists twice. The optional extension `_compiled` is fast and releases the GIL for large inputs. Its twin
+in `plain` is simple, needs no C compiler, and documents the function. Both return the same bytes and raise the same
+errors, so processes with and without the extension work together. The twin of `JsonConverter` is `json_columns`.
+
+The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
+extension. By default, a process uses the extension if it can load it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from typing import Any, Literal
+
+from rayqueue.errors import ConfigError
+from rayqueue.format.codec import plain
+
+CODEC_VARIABLE = "RAYQUEUE_CODEC"
+
+
+def _load_implementation() -> Any:
+    choice = os.environ.get(CODEC_VARIABLE, "")
+    if choice not in ("", "plain", "compiled"):
+        raise ConfigError(f"{CODEC_VARIABLE} must be 'plain' or 'compiled', not {choice!r}.")
+    if choice == "plain":
+        return plain
+    try:
+        return importlib.import_module(f"{__name__}._compiled")
+    except ImportError as error:  # The extension was not built, or was built for another platform.
+        if choice == "compiled":
+            raise ConfigError(
+                f"{CODEC_VARIABLE} is 'compiled', but the extension cannot be loaded ({error}). Install a C++ "
+                "compiler and install rayqueue again, or unset the variable."
+            ) from error
+        return plain
+
+
+_implementation = _load_implementation()
+
+
+def _selected(function: plain.Function) -> plain.Function:
+    """Returns the selected implementation of a plain function, with the type of the plain one."""
+    selected: plain.Function = getattr(_implementation, function.__name__)
+    return selected
+
+
+NAME: Literal["compiled", "plain"] = "plain" if _implementation is plain else "compiled"
+SMALL_BATCH_RECORDS: int = _implementation.SMALL_BATCH_RECORDS
+SMALL_BATCH_BYTES = 256 << 10
+
+write_message = _selected(plain.write_message)
+read_message = _selected(plain.read_message)
+check_message = _selected(plain.check_message)
+count_intact_batches = _selected(plain.count_intact_batches)
+from_kafka = _selected(plain.from_kafka)
+to_kafka = _selected(plain.to_kafka)
+json_converter = _selected(plain.json_converter)
+murmur2 = _selected(plain.murmur2)
+murmur2_column = _selected(plain.murmur2_column)
+
+
+def partition_of(key: bytes, partitions: int) -> int:
+    """Returns the partition of a key in a topic with the given number of partitions, as Kafka's Java producer does."""
+    return (murmur2(key) & 0x7FFFFFFF) % partitions

@@ -1,0 +1,51 @@
+# cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False, binding=False
+"""The compiled twins of the functions in `plain`, which documents them.
+
+The input is hostile. A function checks every length before it uses it, and allocates memory only for bytes that it has
+read. It reads each length and offset once, so input that changes during a call cannot defeat a check.
+
+A `nogil` function reports an error by calling one of the `fail` functions, which acquire the GIL and raise.
+"""
+
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.sequence cimport PySequence_GetItem
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
+from libc.math cimport INFINITY, NAN, isinf, isnan
+from libc.stdint cimport INT32_MAX, INT64_MAX, int32_t, int64_t, uint8_t, uint16_t, uint32_t, uint64_t
+from libc.stdlib cimport calloc, free, realloc
+from libc.string cimport memcmp, memcpy, memset
+
+import pyarrow
+
+from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.format import batch_header, ipc
+from rayqueue.format.codec import types
+from rayqueue.format.codec.types import ArrowBatch, KafkaRun, Records
+
+
+cdef extern from "portable.h" nogil:
+    ctypedef unsigned long long uint128 "unsigned __int128"
+    ctypedef long long int128 "__int128"
+    const uint8_t* NO_BYTES
+    uint32_t crc32c_extend(uint32_t crc, const uint8_t* data, size_t size)
+    bint parse_double(const uint8_t* start, const uint8_t* end, double* result)
+    int format_double(char* text, double value)
+    int format_float(char* text, float value)
+
+
+# For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
+SMALL_BATCH_RECORDS = 2048
+
+include "memory.pxi"
+include "utf8.pxi"
+include "murmur2.pxi"
+include "arrow_writer.pxi"
+include "arrow_reader.pxi"
+include "record_messages.pxi"
+include "calendar.pxi"
+include "json_fields.pxi"
+include "json_syntax.pxi"
+include "json_parser.pxi"
+include "json_writer.pxi"
+include "kafka_records.pxi"

@@ -1,0 +1,190 @@
+# Building columns value by value, and writing them as an Arrow message with the metadata that `ipc` describes.
+
+cdef int64_t BODY_LENGTH_AT = ipc.BODY_LENGTH_AT
+cdef int64_t VALUE_AT = ipc.VALUE_AT
+cdef int64_t CRC_AT = ipc.CRC_AT
+cdef int64_t CRC_END = ipc.CRC_END
+cdef int64_t ROWS_AT = ipc.ROWS_AT
+cdef int64_t NODES_AT = ipc.NODES_AT
+cdef int64_t BUFFERS_REFERENCE_AT = ipc.BUFFERS_REFERENCE_AT
+
+# The metadata of a message without rows and columns. The first `NODES_AT` bytes are the pattern for every message.
+cdef bytes empty_metadata = (b"0" * ipc.VALUE_DIGITS).join(
+    ipc.metadata_template(ipc.IpcMessage(0, b"", b"", "none", b"", pyarrow.py_buffer(b"")))
+)
+cdef const uint8_t* METADATA_PATTERN = empty_metadata
+
+
+# One field node and its buffers. A type other than null has a validity bitmap, which stays empty until the first null.
+cdef struct ColumnBuilder:
+    int64_t length
+    int64_t null_count
+    bint has_validity
+    bint has_values
+    int offset_width  # It is 0 if the type has no offsets.
+    bint is_omitted  # Whether the message leaves this column out.
+    Buffer validity
+    Buffer ends  # The offsets without the first one, which is 0.
+    Buffer values
+
+
+cdef inline void declare_column(ColumnBuilder* column, int offset_width, bint has_values) noexcept nogil:
+    column.has_validity = True
+    column.offset_width = offset_width
+    column.has_values = has_values
+
+
+cdef inline int add_row(ColumnBuilder* column, bint is_valid) except -1 nogil:
+    """Counts a row, whose offset or value the caller adds."""
+    if not is_valid and column.null_count == 0:
+        append_repeated(&column.validity, 0xFF, column.length // 8)
+        if column.length % 8:
+            append_byte(&column.validity, (1 << column.length % 8) - 1)
+    if not is_valid:
+        column.null_count += 1
+    if column.null_count:
+        append_bit(&column.validity, column.length, is_valid)
+    column.length += 1
+    return 0
+
+
+cdef inline int add_end(ColumnBuilder* column, int64_t end) except -1 nogil:
+    """Adds the offset at which the bytes or the items of a row end."""
+    if column.offset_width == 8:
+        store_int64(extend(&column.ends, 8), end)
+    elif end <= INT32_MAX:
+        store_int32(extend(&column.ends, 4), <int32_t>end)
+    else:
+        fail_too_large("A column of the batch has 2 GiB or more. Send less at once.")
+    return 0
+
+
+cdef inline int add_bytes(ColumnBuilder* column, Span value) except -1 nogil:
+    """Adds a row to a string or binary column."""
+    append(&column.values, value.data, value.size)
+    add_end(column, column.values.size)
+    return add_row(column, value.size >= 0)
+
+
+cdef inline int add_fixed(ColumnBuilder* column, const void* value, int64_t width) except -1 nogil:
+    """Adds a row to a column whose values have `width` bytes."""
+    append(&column.values, value, width)
+    return add_row(column, True)
+
+
+cdef inline int add_boolean(ColumnBuilder* column, bint value) except -1 nogil:
+    append_bit(&column.values, column.length, value)
+    return add_row(column, True)
+
+
+cdef inline int64_t metadata_size(int64_t node_count, int64_t buffer_count) noexcept nogil:
+    return NODES_AT + 16 * node_count + 8 + 16 * buffer_count
+
+
+cdef void write_fixed_metadata(
+    uint8_t* message, int64_t rows, int64_t node_count, int64_t buffer_count, int64_t body_size
+) noexcept nogil:
+    """Writes the first `NODES_AT` bytes of a message."""
+    memcpy(message, METADATA_PATTERN, NODES_AT)
+    store_int32(message + 4, <int32_t>(metadata_size(node_count, buffer_count) - 8))
+    store_int64(message + BODY_LENGTH_AT, body_size)
+    store_int64(message + ROWS_AT, rows)
+    store_int32(message + BUFFERS_REFERENCE_AT, <int32_t>(NODES_AT + 16 * node_count + 4 - BUFFERS_REFERENCE_AT))
+    store_int32(message + NODES_AT - 4, <int32_t>node_count)
+
+
+# The places at which the next Buffer struct and the next bytes of the body are written.
+cdef struct BodyWriter:
+    uint8_t* next_buffer
+    uint8_t* body
+    int64_t size
+
+
+cdef void write_buffer(BodyWriter* writer, int64_t leading_zeros, const Buffer* content) noexcept nogil:
+    cdef int64_t size = leading_zeros + content.size
+    cdef uint8_t* start = writer.body + writer.size
+    memset(start, 0, leading_zeros)
+    memcpy(start + leading_zeros, span_of(content).data, content.size)
+    memset(start + size, 0, padded(size) - size)
+    store_int64(writer.next_buffer, writer.size)
+    store_int64(writer.next_buffer + 8, size)
+    writer.next_buffer += 16
+    writer.size += padded(size)
+
+
+cdef class MessageBuilder:
+    """The columns of one message, in the order of their field nodes. They have the null type until they are declared."""
+
+    cdef ColumnBuilder* columns
+    cdef int column_count
+    cdef int64_t node_count, buffer_count, body_size
+
+    def __cinit__(self, int column_count):
+        self.columns = <ColumnBuilder*>calloc(column_count, sizeof(ColumnBuilder))
+        if self.columns == NULL:
+            raise MemoryError
+        self.column_count = column_count
+
+    def __dealloc__(self):
+        cdef int index
+        for index in range(self.column_count):
+            free(self.columns[index].validity.data)
+            free(self.columns[index].ends.data)
+            free(self.columns[index].values.data)
+        free(self.columns)
+
+    cdef tuple finish(self, int64_t rows):
+        """Returns the message and its `ipc.wire_crc`."""
+        self._measure()
+        cdef int64_t size = metadata_size(self.node_count, self.buffer_count) + self.body_size
+        cdef bytes message = PyBytes_FromStringAndSize(NULL, size)
+        cdef uint8_t* output = <uint8_t*>PyBytes_AS_STRING(message)
+        cdef uint32_t crc
+        if size < 8 * MIN_BYTES_WITHOUT_GIL:  # Copying is much faster than parsing.
+            crc = self._write(output, rows)
+        else:
+            with nogil:
+                crc = self._write(output, rows)
+        return message, crc
+
+    cdef void _measure(self) noexcept:
+        cdef const ColumnBuilder* column
+        cdef int index
+        for index in range(self.column_count):
+            column = &self.columns[index]
+            if column.is_omitted:
+                continue
+            self.node_count += 1
+            if column.has_validity:
+                self.buffer_count += 1
+                self.body_size += padded(column.validity.size)
+            if column.offset_width:
+                self.buffer_count += 1
+                self.body_size += padded(column.offset_width + column.ends.size)
+            if column.has_values:
+                self.buffer_count += 1
+                self.body_size += padded(column.values.size)
+
+    cdef uint32_t _write(self, uint8_t* message, int64_t rows) noexcept nogil:
+        cdef int64_t body_at = metadata_size(self.node_count, self.buffer_count)
+        cdef uint8_t* node = message + NODES_AT
+        cdef BodyWriter writer = BodyWriter(node + 16 * self.node_count + 8, message + body_at, 0)
+        cdef const ColumnBuilder* column
+        cdef int index
+        write_fixed_metadata(message, rows, self.node_count, self.buffer_count, self.body_size)
+        store_int32(writer.next_buffer - 8, 0)
+        store_int32(writer.next_buffer - 4, <int32_t>self.buffer_count)
+        for index in range(self.column_count):
+            column = &self.columns[index]
+            if column.is_omitted:
+                continue
+            store_int64(node, column.length)
+            store_int64(node + 8, column.null_count)
+            node += 16
+            if column.has_validity:
+                write_buffer(&writer, 0, &column.validity)
+            if column.offset_width:
+                write_buffer(&writer, column.offset_width, &column.ends)
+            if column.has_values:
+                write_buffer(&writer, 0, &column.values)
+        return crc32c_extend(crc32c_extend(0, writer.body, writer.size), message, body_at)

@@ -1,0 +1,140 @@
+# The fields of a `JsonLayout` in a form that needs no GIL.
+
+# The values are those of `types.JsonKind`.
+cdef enum Kind:
+    KIND_NULL
+    KIND_BOOLEAN
+    KIND_INTEGER
+    KIND_FLOAT
+    KIND_DECIMAL
+    KIND_STRING
+    KIND_BINARY
+    KIND_UUID
+    KIND_JSON
+    KIND_DATE
+    KIND_TIME
+    KIND_TIMESTAMP
+    KIND_DURATION
+    KIND_STRUCT
+    KIND_LIST
+    KIND_MAP
+
+assert types.JsonKind.MAP == KIND_MAP
+
+
+# A current or former name in a struct.
+cdef struct Name:
+    Span text
+    int child  # The position of its field in the struct, or -1 if the field was dropped.
+    int number  # The position among the names of all structs.
+
+
+# `types.JsonField` describes most attributes.
+cdef struct Field:
+    Kind kind
+    bint nullable
+    int node
+    int buffer
+    int value_width
+    int offset_width
+    bint is_signed
+    bint is_widened
+    int scale
+    int precision
+    bint has_zone
+    int64_t list_size
+    int64_t null_size
+    int64_t per_second  # For a time, the number of its units in a second.
+    Span name
+    Span label  # The name as a JSON string, followed by a colon.
+    const Field* children
+    int child_count
+    const Name* names  # They are sorted by their length and then by their bytes.
+    int name_count
+
+
+cdef inline bint has_values(const Field* field) noexcept nogil:
+    return KIND_NULL < field.kind < KIND_STRUCT
+
+
+cdef const Name* find_name(const Field* parent, Span text) noexcept nogil:
+    """Returns the entry for a name in a struct, or NULL."""
+    cdef int middle, low = 0, high = parent.name_count
+    cdef int64_t order
+    while low < high:
+        middle = (low + high) // 2
+        order = parent.names[middle].text.size - text.size
+        if order == 0:
+            order = memcmp(parent.names[middle].text.data, text.data, text.size)
+        if order == 0:
+            return &parent.names[middle]
+        if order < 0:
+            low = middle + 1
+        else:
+            high = middle
+    return NULL
+
+
+cdef class FieldTable:
+    """Owns the fields of a layout. The first field is the row, and the children of a field are consecutive."""
+
+    cdef Field* fields
+    cdef int field_count
+    cdef Name* names
+    cdef int name_count
+    cdef const Field* key_column  # It is NULL if the topic has none.
+    cdef int node_count
+    cdef int buffer_count
+    cdef int64_t max_value_bytes
+    cdef int64_t max_null_bytes
+    cdef list texts  # The objects to which the spans point.
+
+    def __cinit__(self, layout):
+        cdef list fields = [layout.row]
+        cdef int index, first_child = 1
+        for field in fields:
+            fields += field.children
+        name_count = sum([len(field.children) + len(field.former_names) for field in fields])
+        self.fields = <Field*>calloc(len(fields), sizeof(Field))
+        self.names = <Name*>calloc(name_count + 1, sizeof(Name))
+        if self.fields == NULL or self.names == NULL:
+            raise MemoryError
+        self.field_count = len(fields)
+        self.node_count, self.buffer_count = layout.node_count, layout.buffer_count
+        self.max_value_bytes, self.max_null_bytes = layout.max_value_bytes, layout.max_null_bytes
+        self.texts = []
+        for index, field in enumerate(fields):
+            self._copy_field(&self.fields[index], field)
+            self.fields[index].children = &self.fields[first_child]
+            first_child += len(field.children)
+        if layout.key_column >= 0:
+            self.key_column = &self.fields[0].children[<int>layout.key_column]
+
+    def __dealloc__(self):
+        free(self.fields)
+        free(self.names)
+
+    cdef Span _keep(self, bytes text):
+        self.texts.append(text)
+        return Span(<const uint8_t*>PyBytes_AS_STRING(text), len(text))
+
+    cdef int _copy_field(self, Field* target, field) except -1:
+        target.kind, target.nullable = field.kind, field.nullable
+        target.node, target.buffer = field.node, field.buffer
+        target.value_width, target.offset_width = field.value_width, field.offset_width
+        target.is_signed, target.is_widened, target.has_zone = field.is_signed, field.is_widened, field.has_zone
+        target.scale, target.precision = field.scale, field.precision
+        target.per_second = 10 ** min(field.scale, 9)
+        target.list_size, target.null_size = field.list_size, min(field.null_size, 2**62)
+        target.name = self._keep(field.name.encode())
+        target.label = self._keep(json_label(target.name))
+        target.child_count = len(field.children)
+
+        positions = {child.name: position for position, child in enumerate(field.children)}
+        positions |= {former: positions.get(current, -1) for former, current in field.former_names.items()}
+        encoded = [(name.encode(), position) for name, position in positions.items()]
+        target.names, target.name_count = &self.names[self.name_count], len(encoded)
+        for _, text, position in sorted([(len(text), text, position) for text, position in encoded]):
+            self.names[self.name_count] = Name(self._keep(text), position, self.name_count)
+            self.name_count += 1
+        return 0

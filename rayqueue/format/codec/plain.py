@@ -1,0 +1,513 @@
+"""The codec in plain Python. It is the fallback for the extension, and the oracle for its tests.
+
+A *record message* is an uncompressed Arrow IPC message of the default schema, whose metadata has the layout that
+`ipc` describes. Its batch header is all zeros until the leader stores it. It has these field nodes and buffers::
+
+    key, value   validity bitmap | n + 1 int32 offsets | bytes
+    headers      validity bitmap | n + 1 int32 offsets
+      pairs      validity bitmap
+      names      validity bitmap | m + 1 int32 offsets | UTF-8
+      values     validity bitmap | m + 1 int32 offsets | bytes
+    timestamp    validity bitmap | n int64 values
+
+The writers pad each buffer to 8 bytes with zeros, and leave a bitmap empty if there are no nulls. The readers accept
+the buffers of any Arrow writer, and check every count, length and offset before they use it.
+
+Kafka's records (message format 2, KIP-98) have this layout::
+
+    record   length | attributes i8 | timestamp delta | offset delta | key | value | header count | headers
+    header   key | value
+
+Their numbers are zigzag varints. A key or a value is its length, which is -1 for null, and its bytes.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+from typing import Any, TypeVar
+
+import google_crc32c
+import pyarrow as pa
+
+from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import (
+    COMPRESSION_MASK,
+    FORMAT_VERSION,
+    LOG_APPEND_TIME,
+    NO_TIMESTAMP,
+    SPARSE_BATCH,
+    IndexEntry,
+    count_valid_entries,
+    parse_entries,
+)
+from rayqueue.format.codec.types import (
+    MAX_ITEMS_PER_BATCH,
+    MAX_OFFSET_DELTA,
+    ArrowBatch,
+    HeaderPairs,
+    JsonConverter,
+    JsonLayout,
+    KafkaRun,
+    Records,
+)
+from rayqueue.format.ipc import Bytes
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+# For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
+SMALL_BATCH_RECORDS = 64
+
+_RECORD_NODES, _RECORD_BUFFERS = 7, 17
+_MAX_INT32 = 2**31 - 1
+_PAIR = struct.Struct("<qq")
+_BOUNDS = struct.Struct("<ii")
+_INT32 = struct.Struct("<i")
+_INT64 = struct.Struct("<q")
+_NO_HEADER = b"0" * ipc.VALUE_DIGITS
+
+
+# Writing record messages
+
+
+def write_message(
+    keys: Sequence[bytes | None] | None,
+    values: Sequence[bytes | None],
+    headers: Sequence[HeaderPairs | None] | None,
+    times: Sequence[int],
+) -> tuple[bytes, int]:
+    """Returns a record message and its `ipc.wire_crc`.
+
+    Args:
+        keys: The key of each record, or None if no record has one.
+        values: The value of each record.
+        headers: The headers of each record, or None if no record has any. A record without headers has a null.
+        times: The timestamp of each record, in milliseconds since the epoch.
+
+    Raises:
+        RecordTooLarge: A column has 2 GiB or more.
+    """
+    count, writer = len(values), _MessageWriter()
+    writer.add_binary([None] * count if keys is None else keys)
+    writer.add_binary(values)
+    lists = [None] * count if headers is None else [pairs or None for pairs in headers]
+    pairs = [pair for pairs in lists if pairs for pair in pairs]
+    writer.add_node(lists)
+    writer.add_offsets(lists)
+    writer.add_node(pairs)
+    writer.add_binary([name.encode() for name, _ in pairs])
+    writer.add_binary([value for _, value in pairs])
+    writer.add_node(times)
+    writer.add_buffer(struct.pack(f"<{count}q", *times))
+    return writer.finish(count)
+
+
+class _MessageWriter:
+    """Collects the field nodes and the buffers of a message in their order."""
+
+    def __init__(self) -> None:
+        self._nodes = bytearray()
+        self._buffers = bytearray()
+        self._body = bytearray()
+
+    def add_buffer(self, data: bytes) -> None:
+        self._buffers += _PAIR.pack(len(self._body), len(data))
+        self._body += data
+        self._body += bytes(-len(data) % 8)
+
+    def add_node(self, values: Sequence[object]) -> None:
+        """Adds a field node and its validity bitmap."""
+        null_count = values.count(None)
+        self._nodes += _PAIR.pack(len(values), null_count)
+        bitmap = bytearray((len(values) + 7) // 8 if null_count else 0)
+        for index, value in enumerate(values) if 0 < null_count < len(values) else ():
+            bitmap[index // 8] |= (value is not None) << index % 8
+        self.add_buffer(bytes(bitmap))
+
+    def add_offsets(self, values: Sequence[Sequence[object] | None]) -> None:
+        ends = list(accumulate([len(value or ()) for value in values], initial=0))
+        if ends[-1] > _MAX_INT32:
+            raise RecordTooLarge("A column of the batch has 2 GiB or more. Send less at once.")
+        self.add_buffer(struct.pack(f"<{len(ends)}i", *ends))
+
+    def add_binary(self, values: Sequence[bytes | None]) -> None:
+        self.add_node(values)
+        self.add_offsets(values)
+        self.add_buffer(b"".join(filter(None, values)))
+
+    def finish(self, rows: int) -> tuple[bytes, int]:
+        body = pa.py_buffer(self._body)
+        parts = ipc.IpcMessage(rows, bytes(self._nodes), bytes(self._buffers), "none", b"", body)
+        metadata = _NO_HEADER.join(ipc.metadata_template(parts))
+        return metadata + self._body, google_crc32c.extend(ipc.crc_of(body), metadata)
+
+
+# Reading record messages
+
+
+def read_message(message: Bytes) -> Records:
+    """Returns the records of a record message. It does not check the CRC. A record without headers has an empty list.
+
+    Raises:
+        CorruptRecord: The bytes are not a record message.
+    """
+    columns = _RecordColumns(_Message(_view(message)), is_sparse=False)
+    rows = range(columns.rows)
+    try:
+        headers = [[(name.decode(), value) for name, value in columns.headers(row)] for row in rows]
+    except UnicodeDecodeError:
+        raise CorruptRecord("A header name is not valid UTF-8.") from None
+    keys, values = list(map(columns.keys.value, rows)), list(map(columns.values.value, rows))
+    return Records(keys, values, headers if any(headers) else None, list(map(columns.timestamps.integer, rows)))
+
+
+def check_message(message: Bytes) -> tuple[int, int, int, int] | None:
+    """Recognizes the output of `write_message` with at least one record, which is always a valid Arrow message.
+
+    Returns:
+        The number of records, the number of null keys, and the smallest and the largest timestamp. None if the message
+        is anything else, in which case Arrow must validate it.
+    """
+    try:
+        keys, values, headers, times = read_message(message)
+    except CorruptRecord:
+        return None
+    if not times or write_message(keys, values, headers, times)[0] != _view(message):
+        return None
+    return len(times), keys.count(None), min(times), max(times)
+
+
+def count_intact_batches(data: Bytes, entries: bytes) -> int:
+    """Returns the number of leading batches that match their CRCs and have the format version of this release.
+
+    Args:
+        data: Consecutive stored messages.
+        entries: Their index entries.
+    """
+    view, parsed = _view(data), parse_entries(entries)[: count_valid_entries(entries)]
+    for number, entry in enumerate(parsed):
+        try:
+            message = _message_of(view, entry, parsed[0])
+        except CorruptRecord:
+            return number
+        if entry.format_version != FORMAT_VERSION or not ipc.CRC_END <= entry.header_length <= entry.length:
+            return number
+        if not ipc.matches_crc(bytes(message[: entry.header_length]), message[entry.header_length :], entry.crc):
+            return number
+    return len(parsed)
+
+
+def _view(data: Bytes) -> memoryview:
+    return memoryview(data).cast("B") if len(data) else memoryview(b"")
+
+
+def _message_of(data: memoryview, entry: IndexEntry, first: IndexEntry) -> memoryview:
+    start = entry.position - first.position
+    if start < 0 or start + entry.length > len(data):
+        raise CorruptRecord("A message is incomplete.")
+    return data[start : start + entry.length]
+
+
+class _Message:
+    """The field nodes, the buffers and the body of an uncompressed message with stored metadata."""
+
+    def __init__(self, data: memoryview) -> None:
+        try:
+            (self.rows,) = _INT64.unpack_from(data, ipc.ROWS_AT)
+            nodes_end = ipc.NODES_AT + 16 * max(0, _INT32.unpack_from(data, ipc.NODES_AT - 4)[0])
+            body_at = nodes_end + 8 + 16 * max(0, _INT32.unpack_from(data, nodes_end + 4)[0])
+        except struct.error:
+            raise CorruptRecord("The metadata is incomplete.") from None
+        if body_at > len(data):
+            raise CorruptRecord("The metadata is incomplete.")
+        nodes, buffers = bytes(data[ipc.NODES_AT : nodes_end]), bytes(data[nodes_end + 8 : body_at])
+        self.body = data[body_at:]
+        expected = ipc.metadata_template(ipc.IpcMessage(self.rows, nodes, buffers, "none", b"", pa.py_buffer(self.body)))
+        if expected != (data[: ipc.VALUE_AT], data[ipc.CRC_END : body_at]) or self.rows < 0:
+            raise CorruptRecord("The metadata does not describe an uncompressed batch of this size.")
+        self.nodes: list[tuple[int, int]] = list(_PAIR.iter_unpack(nodes))
+        self.buffers: list[tuple[int, int]] = list(_PAIR.iter_unpack(buffers))
+
+    def buffer(self, index: int, min_size: int) -> memoryview:
+        start, size = self.buffers[index]
+        if start < 0 or size < min_size or start + size > len(self.body):
+            raise CorruptRecord("A buffer is outside the body or too short.")
+        return self.body[start : start + size]
+
+
+class _Column:
+    """One field node of a message, with its buffers.
+
+    Args:
+        message: The message.
+        node: The position of the node.
+        buffer: The position of its first buffer.
+        min_length: The number of values that the node must have.
+        has_offsets: Whether the type has offsets.
+        value_width: The size of a value in bytes, 0 if it is variable, or None if the type has no values.
+    """
+
+    def __init__(
+        self, message: _Message, node: int, buffer: int, min_length: int, has_offsets: bool, value_width: int | None
+    ) -> None:
+        self.length, null_count = message.nodes[node]
+        if not min_length <= self.length <= ipc.MAX_NODE_LENGTH or null_count < 0:
+            raise CorruptRecord("A column has too few values.")
+        self._validity = message.buffer(buffer, (self.length + 7) // 8) if null_count else None
+        if has_offsets:
+            buffer += 1
+            self._offsets = message.buffer(buffer, 4 * (self.length + 1) if self.length else 0)
+        if value_width is not None:
+            self._values = message.buffer(buffer + 1, value_width * self.length)
+
+    def is_null(self, row: int) -> bool:
+        return self._validity is not None and not self._validity[row // 8] >> row % 8 & 1
+
+    def bounds(self, row: int, limit: int) -> tuple[int, int]:
+        start, end = _BOUNDS.unpack_from(self._offsets, 4 * row)
+        if not 0 <= start <= end <= limit:
+            raise CorruptRecord("The offsets of a column are out of order or out of range.")
+        return start, end
+
+    def value(self, row: int) -> bytes | None:
+        if self.is_null(row):
+            return None
+        start, end = self.bounds(row, len(self._values))
+        return bytes(self._values[start:end])
+
+    def integer(self, row: int) -> int:
+        number: int = _INT64.unpack_from(self._values, 8 * row)[0]
+        return number
+
+
+class _RecordColumns:
+    """The columns of a record message. A sparse message also has the offset of each row."""
+
+    def __init__(self, message: _Message, is_sparse: bool) -> None:
+        if (len(message.nodes), len(message.buffers)) != (_RECORD_NODES + is_sparse, _RECORD_BUFFERS + 2 * is_sparse):
+            raise CorruptRecord("The batch does not have the columns of its topic.")
+        self.rows = rows = message.rows
+        self.keys = _Column(message, 0, 0, rows, True, 0)
+        self.values = _Column(message, 1, 3, rows, True, 0)
+        self._lists = _Column(message, 2, 6, rows, True, None)
+        self._names = _Column(message, 4, 9, 0, True, 0)
+        self._contents = _Column(message, 5, 12, self._names.length, True, 0)
+        self.timestamps = _Column(message, 6, 15, rows, False, 8)
+        self.offsets = _Column(message, 7, 17, rows, False, 8) if is_sparse else None
+
+    def headers(self, row: int) -> list[tuple[bytes, bytes | None]]:
+        if self._lists.is_null(row):
+            return []
+        pairs = range(*self._lists.bounds(row, self._names.length))
+        return [(self._names.value(pair) or b"", self._contents.value(pair)) for pair in pairs]
+
+
+# Kafka's records
+
+
+def from_kafka(data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_append_time: bool) -> ArrowBatch:
+    """Converts the records of a Kafka batch to a record message.
+
+    Args:
+        data: The uncompressed records.
+        count: The number of records that the batch declares. It must be positive.
+        base_timestamp: The timestamp to which the records add their deltas.
+        now_ms: The timestamp for records that have none, because every row of the log has a time.
+        uses_append_time: Whether the leader's time replaces the timestamps, so that all records get `now_ms`.
+
+    Raises:
+        InvalidRecord: The lengths are inconsistent, or the key of a header is null or not UTF-8.
+        RecordTooLarge: The batch has more than `MAX_ITEMS_PER_BATCH` records and headers.
+    """
+    batch, items = _KafkaReader(bytes(data)), count
+    keys, values, headers, times = [], [], [], []
+    for _ in range(count):
+        record = _KafkaReader(batch.take(batch.varint()))
+        record.take(1)  # The attributes are unused.
+        timestamp = _wrap(base_timestamp + record.varint())
+        times.append(now_ms if uses_append_time or timestamp == NO_TIMESTAMP else timestamp)
+        record.varint()  # The offset delta is skipped, because the leader numbers the records itself.
+        keys.append(record.nullable_bytes())
+        values.append(record.nullable_bytes())
+        if (header_count := record.varint()) < 0:
+            raise InvalidRecord("A record has a negative number of headers.")
+        items += header_count
+        if items > MAX_ITEMS_PER_BATCH:
+            raise RecordTooLarge(f"A batch may have at most {MAX_ITEMS_PER_BATCH} records and headers.")
+        headers.append([(record.header_name(), record.nullable_bytes()) for _ in range(header_count)])
+        record.check_end()
+    batch.check_end()
+    return ArrowBatch(*write_message(keys, values, headers, times), 0, min(times), max(times), items)
+
+
+class _KafkaReader:
+    """A position in the bytes of a record or of several records."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._at = 0
+
+    def take(self, size: int) -> bytes:
+        if not 0 <= size <= len(self._data) - self._at:
+            raise InvalidRecord("The record batch is shorter than its lengths declare.")
+        self._at += size
+        return self._data[self._at - size : self._at]
+
+    def varint(self) -> int:
+        zigzag = 0
+        for position, byte in enumerate(self._data[self._at : self._at + 10]):
+            zigzag |= (byte & 0x7F) << 7 * position
+            if byte < 0x80:
+                self._at += position + 1
+                zigzag &= (1 << 64) - 1
+                return (zigzag >> 1) ^ -(zigzag & 1)
+        raise InvalidRecord("A varint is incomplete or longer than ten bytes.")
+
+    def nullable_bytes(self) -> bytes | None:
+        size = self.varint()
+        return None if size < 0 else self.take(size)
+
+    def header_name(self) -> str:
+        try:
+            return self.take(self.varint()).decode()
+        except UnicodeDecodeError:
+            raise InvalidRecord("The key of a record header is not valid UTF-8.") from None
+
+    def check_end(self) -> None:
+        if self._at != len(self._data):
+            raise InvalidRecord("The record batch is longer than its lengths declare.")
+
+
+def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaRun:
+    """Converts stored records of an untyped topic to the records of one Kafka batch. It does not check the CRCs.
+
+    The run ends before a stored batch that cannot share a Kafka batch with the first one. Such a batch has another
+    leader epoch, another append time or another layout, or it is compressed.
+
+    Args:
+        data: Consecutive stored messages.
+        entries: Their index entries. One of them must end at or after `offset`, and that one must not be compressed.
+        offset: The first offset that is wanted.
+        max_bytes: The limit for the payload. The first record is converted even if it is larger.
+
+    Raises:
+        CorruptRecord: A message is inconsistent.
+    """
+    parsed = parse_entries(entries)
+    start = bisect_left(parsed, offset, key=lambda entry: entry.last_offset)
+    if start == len(parsed):
+        raise CorruptRecord("No batch contains the offset.")
+    first, payload = parsed[start], bytearray()
+    has_append_time = bool(first.attributes & LOG_APPEND_TIME)
+    run = KafkaRun(b"", 0, -1, offset, NO_TIMESTAMP, NO_TIMESTAMP, first.leader_epoch, has_append_time)
+    for entry in parsed[start:]:
+        if _run_key(entry) != _run_key(first):
+            break
+        columns = _RecordColumns(_Message(_message_of(_view(data), entry, parsed[0])), entry.attributes & SPARSE_BATCH > 0)
+        for row, row_offset in _rows_from(columns, entry, offset):
+            timestamp = entry.max_timestamp if has_append_time else columns.timestamps.integer(row)
+            if not run.count:
+                run.base_offset, run.base_timestamp, run.max_timestamp = row_offset, timestamp, timestamp
+            offset_delta = _wrap(row_offset - run.base_offset)
+            record = _kafka_record(columns, row, _wrap(timestamp - run.base_timestamp), offset_delta)
+            if run.count and (len(payload) + len(record) > max_bytes or offset_delta > MAX_OFFSET_DELTA):
+                run.payload, run.next_offset = bytes(payload), row_offset
+                return run
+            payload += record
+            run.count, run.max_timestamp = run.count + 1, max(run.max_timestamp, timestamp)
+        run.next_offset = _wrap(entry.last_offset + 1)
+    run.payload = bytes(payload)
+    return run
+
+
+def _run_key(entry: IndexEntry) -> tuple[object, ...]:
+    """Returns a value that is equal for stored batches which can share a Kafka batch."""
+    append_time = entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
+    return entry.leader_epoch, append_time, entry.layout, entry.attributes & COMPRESSION_MASK
+
+
+def _rows_from(columns: _RecordColumns, entry: IndexEntry, offset: int) -> Iterator[tuple[int, int]]:
+    """Yields the position and the offset of each row from `offset` on."""
+    rows = range(columns.rows)
+    offset_of = columns.offsets.integer if columns.offsets else lambda row: _wrap(entry.base_offset + row)
+    for row in rows[bisect_left(rows, offset, key=offset_of) :]:
+        yield row, offset_of(row)
+
+
+def _kafka_record(columns: _RecordColumns, row: int, timestamp_delta: int, offset_delta: int) -> bytes:
+    headers = columns.headers(row)
+    fields = [b"\0", _varint(timestamp_delta), _varint(offset_delta)]
+    fields += _nullable_bytes(columns.keys.value(row)), _nullable_bytes(columns.values.value(row))
+    fields.append(_varint(len(headers)))
+    for name, value in headers:
+        fields += _nullable_bytes(name), _nullable_bytes(value)
+    return _nullable_bytes(b"".join(fields))
+
+
+def _nullable_bytes(value: bytes | None) -> bytes:
+    return _varint(-1) if value is None else _varint(len(value)) + value
+
+
+def _varint(number: int) -> bytes:
+    zigzag, encoded = (number << 1) ^ (number >> 63), bytearray()
+    while zigzag >= 0x80:
+        encoded.append(zigzag & 0x7F | 0x80)
+        zigzag >>= 7
+    encoded.append(zigzag)
+    return bytes(encoded)
+
+
+def _wrap(number: int) -> int:
+    """Returns the result of an addition or a subtraction of 64-bit integers, as Java computes it."""
+    return (number + 2**63) % 2**64 - 2**63
+
+
+# JSON
+
+
+def json_converter(layout: JsonLayout) -> JsonConverter | None:
+    """Returns the converter for a layout. Without the extension there is none, so the caller uses `json_columns`."""
+    return None
+
+
+# Key hashing
+
+_MURMUR_SEED = 0x9747B28C
+_MURMUR_FACTOR = 0x5BD1E995
+_UINT32_MASK = 0xFFFFFFFF
+
+
+def murmur2(key: bytes) -> int:
+    """Returns Kafka's hash of a key as an unsigned 32-bit integer. The algorithm is Austin Appleby's MurmurHash2."""
+    state = (_MURMUR_SEED ^ len(key)) & _UINT32_MASK
+    words = len(key) // 4
+    for word in struct.unpack_from(f"<{words}I", key):
+        word = word * _MURMUR_FACTOR & _UINT32_MASK
+        word = (word ^ word >> 24) * _MURMUR_FACTOR & _UINT32_MASK
+        state = (state * _MURMUR_FACTOR & _UINT32_MASK) ^ word
+    if tail := key[4 * words :]:
+        state = (state ^ int.from_bytes(tail, "little")) * _MURMUR_FACTOR & _UINT32_MASK
+    state = (state ^ state >> 13) * _MURMUR_FACTOR & _UINT32_MASK
+    return state ^ state >> 15
+
+
+def murmur2_column(data: Any, offsets: Any) -> bytes:
+    """Returns the `murmur2` of each of n keys, as little-endian uint32 values.
+
+    Args:
+        data: A contiguous buffer with the concatenated keys.
+        offsets: A contiguous buffer with the n + 1 int64 positions that delimit the keys.
+
+    Raises:
+        ValueError: The offsets are out of order or outside the data.
+    """
+    keys, hashes = _view(data), []
+    positions = [position for (position,) in _INT64.iter_unpack(_view(offsets))]
+    for start, end in zip(positions, positions[1:], strict=False):
+        if not 0 <= start <= end <= len(keys):
+            raise ValueError("The offsets of the keys are out of order or out of range.")
+        hashes.append(murmur2(bytes(keys[start:end])))
+    return struct.pack(f"<{len(hashes)}I", *hashes)

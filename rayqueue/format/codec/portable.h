@@ -1,0 +1,104 @@
+// The parts of the extension that depend on the processor or on the C++ library.
+
+#pragma once
+
+#include <charconv>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+
+#if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+#error "The extension reads Arrow's buffers in the processor's byte order, which must be little endian."
+#endif
+
+// The address of an empty range. The functions of the C library do not accept NULL for it.
+static const uint8_t* const NO_BYTES = (const uint8_t*)"";
+
+// CRC32C
+
+struct Crc32cTable {
+    uint32_t remainders[256];
+
+    constexpr Crc32cTable() : remainders() {
+        for (uint32_t byte = 0; byte < 256; byte++) {
+            uint32_t remainder = byte;
+            for (int bit = 0; bit < 8; bit++) remainder = (remainder >> 1) ^ (remainder & 1 ? 0x82F63B78 : 0);
+            remainders[byte] = remainder;
+        }
+    }
+};
+
+#if defined(__x86_64__)
+#include <nmmintrin.h>
+#define CRC32C_TARGET __attribute__((target("sse4.2")))
+#define CRC32C_IS_SUPPORTED __builtin_cpu_supports("sse4.2")
+#define CRC32C_WORD _mm_crc32_u64
+#elif defined(__ARM_FEATURE_CRC32)
+#include <arm_acle.h>
+#define CRC32C_TARGET
+#define CRC32C_IS_SUPPORTED true
+#define CRC32C_WORD __crc32cd
+#endif
+
+#ifdef CRC32C_WORD
+CRC32C_TARGET static uint32_t crc32c_words(uint64_t state, const uint8_t* data, size_t words) {
+    for (size_t index = 0; index < words; index++) {
+        uint64_t word;
+        memcpy(&word, data + 8 * index, 8);
+        state = CRC32C_WORD(state, word);
+    }
+    return state;
+}
+#endif
+
+// Returns the CRC32C of some bytes, given the CRC32C of the bytes before them.
+static uint32_t crc32c_extend(uint32_t crc, const uint8_t* data, size_t size) {
+    static constexpr Crc32cTable table;
+    uint32_t state = ~crc;
+    size_t done = 0;
+#ifdef CRC32C_WORD
+    if (CRC32C_IS_SUPPORTED) {
+        state = crc32c_words(state, data, size / 8);
+        done = size / 8 * 8;
+    }
+#endif
+    for (; done < size; done++) state = (state >> 8) ^ table.remainders[(state ^ data[done]) & 0xFF];
+    return ~state;
+}
+
+// Floats. Python's conversions need the GIL, and those of the C library depend on the locale.
+
+#ifndef __cpp_lib_to_chars
+#include <cerrno>
+#include <clocale>
+#include <cstdlib>
+#ifdef __APPLE__
+#include <xlocale.h>
+#endif
+#endif
+
+// Sets `result` to the double that is nearest to a JSON number. Returns false if the number is out of range.
+static bool parse_double(const uint8_t* start, const uint8_t* end, double* result) {
+#ifdef __cpp_lib_to_chars
+    return std::from_chars((const char*)start, (const char*)end, *result).ec == std::errc();
+#else  // The C++ library of macOS can format floats, but it cannot parse them.
+    static locale_t c_locale = newlocale(LC_ALL_MASK, "C", nullptr);
+    char text[64] = {};
+    if (end - start >= (ptrdiff_t)sizeof text || !c_locale) return false;
+    memcpy(text, start, end - start);
+    errno = 0;
+    *result = strtod_l(text, nullptr, c_locale);
+    return errno == 0;
+#endif
+}
+
+// These functions write the shortest text of the form -1.25e+03 that identifies a finite number, and return its length.
+// `text` must have room for 32 characters.
+
+static int format_double(char* text, double value) {
+    return std::to_chars(text, text + 32, value, std::chars_format::scientific).ptr - text;
+}
+
+static int format_float(char* text, float value) {
+    return std::to_chars(text, text + 32, value, std::chars_format::scientific).ptr - text;
+}

@@ -1,0 +1,288 @@
+# Record messages, which have the default schema. `plain` describes their layout.
+
+cdef enum:
+    RECORD_NODES = 7
+    RECORD_BUFFERS = 17
+    HEADER_NODES = 4
+    HEADER_BUFFERS = 9
+
+
+# Writing
+
+
+# The four consecutive field nodes of the headers column.
+cdef struct HeaderBuilders:
+    ColumnBuilder lists
+    ColumnBuilder pairs
+    ColumnBuilder names
+    ColumnBuilder contents
+
+
+# The builders for the fields of a record. They belong to a `MessageBuilder`.
+cdef struct RecordBuilders:
+    ColumnBuilder* keys
+    ColumnBuilder* values
+    HeaderBuilders* headers
+    ColumnBuilder* timestamps
+
+
+cdef RecordBuilders declare_records(MessageBuilder builder, int keys, int values, int headers, int timestamps) noexcept:
+    """Declares the columns of records, which have their first field nodes at the given positions."""
+    cdef ColumnBuilder* columns = builder.columns
+    cdef RecordBuilders records = RecordBuilders(
+        &columns[keys], &columns[values], <HeaderBuilders*>&columns[headers], &columns[timestamps]
+    )
+    declare_column(records.keys, 4, True)
+    declare_column(records.values, 4, True)
+    declare_column(&records.headers.lists, 4, False)
+    declare_column(&records.headers.pairs, 0, False)
+    declare_column(&records.headers.names, 4, True)
+    declare_column(&records.headers.contents, 4, True)
+    declare_column(records.timestamps, 0, True)
+    return records
+
+
+cdef inline RecordBuilders declare_default_schema(MessageBuilder builder) noexcept:
+    return declare_records(builder, 0, 1, 2, 2 + HEADER_NODES)
+
+
+cdef inline int add_header(HeaderBuilders* headers, Span name, Span content) except -1 nogil:
+    add_bytes(&headers.names, name)
+    add_bytes(&headers.contents, content)
+    return add_row(&headers.pairs, True)
+
+
+cdef inline int end_headers(HeaderBuilders* headers, bint has_headers) except -1 nogil:
+    """Ends the headers of a record."""
+    add_end(&headers.lists, headers.pairs.length)
+    return add_row(&headers.lists, has_headers)
+
+
+cdef int add_object(ColumnBuilder* column, object value) except -1:
+    """Adds None or a bytes-like object to a binary column."""
+    if value is None:
+        return add_bytes(column, null_span())
+    if type(value) is bytes:
+        return add_bytes(column, Span(<const uint8_t*>PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value)))
+    cdef Input source = Input(value)
+    return add_bytes(column, source.span)
+
+
+cdef int add_header_objects(HeaderBuilders* headers, object pairs) except -1:
+    cdef Py_ssize_t size
+    cdef const char* text
+    cdef int64_t first = headers.pairs.length
+    for name, content in pairs or ():
+        text = PyUnicode_AsUTF8AndSize(name, &size)
+        add_bytes(&headers.names, Span(<const uint8_t*>text, size))
+        add_object(&headers.contents, content)
+        add_row(&headers.pairs, True)
+    return end_headers(headers, headers.pairs.length > first)
+
+
+def write_message(keys, values, headers, times):
+    cdef MessageBuilder builder = MessageBuilder(RECORD_NODES)
+    cdef RecordBuilders records = declare_default_schema(builder)
+    cdef Py_ssize_t row, count = len(values)
+    cdef int64_t timestamp
+    for row in range(count):
+        add_object(records.keys, None if keys is None else PySequence_GetItem(keys, row))
+        add_object(records.values, PySequence_GetItem(values, row))
+        add_header_objects(records.headers, None if headers is None else PySequence_GetItem(headers, row))
+        timestamp = PySequence_GetItem(times, row)
+        add_fixed(records.timestamps, &timestamp, 8)
+    return builder.finish(count)
+
+
+# Reading
+
+
+cdef struct HeaderColumns:
+    Column lists
+    Column names
+    Column contents
+
+
+cdef int open_headers(HeaderColumns* headers, const Message* message, int64_t node, int64_t buffer) except -1 nogil:
+    open_column(&headers.lists, message, node, buffer, message.rows, 4, NO_VALUES)
+    open_column(&headers.names, message, node + 2, buffer + 3, 0, 4, VARIABLE_SIZE)
+    return open_column(&headers.contents, message, node + 3, buffer + 6, headers.names.length, 4, VARIABLE_SIZE)
+
+
+cdef inline int read_header_bounds(Bounds* pairs, const HeaderColumns* headers, int64_t row) except -1 nogil:
+    if is_null(&headers.lists, row):
+        pairs[0] = Bounds(0, 0)
+        return 0
+    return read_bounds(pairs, &headers.lists, row, headers.names.length)
+
+
+cdef inline int read_header(Span* name, Span* content, const HeaderColumns* headers, int64_t pair) except -1 nogil:
+    read_bytes(name, &headers.names, pair)
+    if name.size < 0:
+        name[0] = Span(NO_BYTES, 0)
+    return read_bytes(content, &headers.contents, pair)
+
+
+cdef struct RecordColumns:
+    Column keys
+    Column values
+    HeaderColumns headers
+    Column timestamps
+
+
+cdef int open_records(RecordColumns* records, const Message* message) except -1 nogil:
+    open_column(&records.keys, message, 0, 0, message.rows, 4, VARIABLE_SIZE)
+    open_column(&records.values, message, 1, 3, message.rows, 4, VARIABLE_SIZE)
+    open_headers(&records.headers, message, 2, 6)
+    return open_column(&records.timestamps, message, 2 + HEADER_NODES, 6 + HEADER_BUFFERS, message.rows, 0, 64)
+
+
+cdef list binary_objects(const Column* column, int64_t rows):
+    cdef list objects = []
+    cdef Span value
+    cdef int64_t row
+    for row in range(rows):
+        read_bytes(&value, column, row)
+        objects.append(bytes_or_none(value))
+    return objects
+
+
+cdef list header_objects(const HeaderColumns* headers, int64_t rows):
+    """Returns the headers of each record, or None if no record has any."""
+    cdef list records = None
+    cdef Bounds pairs
+    cdef Span name, content
+    cdef int64_t row, pair
+    for row in range(rows):
+        read_header_bounds(&pairs, headers, row)
+        for pair in range(pairs.start, pairs.end):
+            read_header(&name, &content, headers, pair)
+            try:
+                text = PyUnicode_DecodeUTF8(<const char*>name.data, name.size, NULL)
+            except UnicodeDecodeError:
+                raise CorruptRecord("A header name is not valid UTF-8.") from None
+            if records is None:
+                records = [[] for _ in range(rows)]
+            (<list>records[row]).append((text, bytes_or_none(content)))
+    return records
+
+
+def read_message(message):
+    cdef Input source = Input(message)
+    cdef Message parsed
+    cdef RecordColumns records
+    cdef int64_t row
+    open_message(&parsed, source.span, RECORD_NODES, RECORD_BUFFERS)
+    open_records(&records, &parsed)
+    return Records(
+        binary_objects(&records.keys, parsed.rows),
+        binary_objects(&records.values, parsed.rows),
+        header_objects(&records.headers, parsed.rows),
+        [int64_at(&records.timestamps, row) for row in range(parsed.rows)],
+    )
+
+
+# Recognizing the output of the writer
+
+
+# A pass over the field nodes and the buffers of a message in their order. Once `is_exact` is false, it stays false.
+cdef struct Inspection:
+    const Message* message
+    int node
+    int buffer
+    int64_t position
+    bint is_exact
+
+
+cdef Span next_buffer(Inspection* inspection, int64_t size) noexcept nogil:
+    """Returns the next buffer if it directly follows the previous one and has this size. Otherwise it returns a null."""
+    cdef const Message* message = inspection.message
+    cdef const uint8_t* described = message.buffers + 16 * inspection.buffer
+    cdef int64_t at, start = inspection.position
+    inspection.buffer += 1
+    if load_int64(described) != start or load_int64(described + 8) != size or padded(size) > message.body.size - start:
+        inspection.is_exact = False
+    if not inspection.is_exact:
+        return null_span()
+    inspection.position += padded(size)
+    for at in range(start + size, inspection.position):
+        if message.body.data[at]:
+            inspection.is_exact = False
+    return Span(message.body.data + start, size)
+
+
+cdef int64_t next_node(Inspection* inspection, Column* column, int64_t length, bint is_nullable) noexcept nogil:
+    """Checks the next field node and its validity bitmap, and returns its number of nulls."""
+    cdef const uint8_t* node = inspection.message.nodes + 16 * inspection.node
+    cdef int64_t row, valid = 0, null_count = load_int64(node + 8)
+    inspection.node += 1
+    if load_int64(node) != length or (null_count != 0 and not is_nullable):
+        inspection.is_exact = False
+    column.length = length
+    column.validity = next_buffer(inspection, (length + 7) // 8 if null_count else 0)
+    if not inspection.is_exact or null_count == 0:
+        column.validity = null_span()
+        return 0
+    for row in range(length):
+        valid += bit_at(column.validity.data, row)
+    if valid + <int128>null_count != length or (length % 8 and column.validity.data[length // 8] >> length % 8):
+        inspection.is_exact = False
+    return null_count
+
+
+cdef int64_t next_offsets(Inspection* inspection, Column* column, bint allows_empty) noexcept nogil:
+    """Checks the next buffer as offsets in which a null is empty, and returns the last offset."""
+    cdef int64_t row, start, end = 0
+    column.offsets = next_buffer(inspection, 4 * (column.length + 1))
+    if not inspection.is_exact or load_int32(column.offsets.data) != 0:
+        inspection.is_exact = False
+        return 0
+    for row in range(column.length):
+        start, end = end, load_int32(column.offsets.data + 4 * row + 4)
+        if end != start if is_null(column, row) else end < start or (end == start and not allows_empty):
+            inspection.is_exact = False
+            return 0
+    return end
+
+
+cdef int64_t next_binary(Inspection* inspection, Column* column, int64_t length, bint is_nullable) noexcept nogil:
+    """Checks the next column as a binary column, and returns its number of nulls."""
+    cdef int64_t null_count = next_node(inspection, column, length, is_nullable)
+    column.offset_width = 4
+    column.values = next_buffer(inspection, next_offsets(inspection, column, True))
+    return null_count
+
+
+def check_message(message):
+    cdef Input source = Input(message)
+    cdef Message parsed
+    if not parse_message(&parsed, source.span) or not 0 < parsed.rows <= parsed.body.size:
+        return None
+    if parsed.node_count != RECORD_NODES or parsed.buffer_count != RECORD_BUFFERS:
+        return None
+    if memcmp(source.span.data + VALUE_AT, METADATA_PATTERN + VALUE_AT, CRC_END - VALUE_AT) != 0:
+        return None
+
+    cdef Inspection inspection = Inspection(&parsed, 0, 0, 0, True)
+    cdef Column column, names
+    cdef int64_t null_keys = next_binary(&inspection, &column, parsed.rows, True)
+    next_binary(&inspection, &column, parsed.rows, True)
+    next_node(&inspection, &column, parsed.rows, True)
+    cdef int64_t pair_count = next_offsets(&inspection, &column, False)
+    next_node(&inspection, &column, pair_count, False)
+    next_binary(&inspection, &names, pair_count, False)
+    next_binary(&inspection, &column, pair_count, True)
+    next_node(&inspection, &column, parsed.rows, False)
+    column.values = next_buffer(&inspection, 8 * parsed.rows)
+    if not inspection.is_exact or inspection.position != parsed.body.size:
+        return None
+
+    cdef Span name
+    cdef int64_t index, low = INT64_MAX, high = -INT64_MAX - 1
+    for index in range(pair_count):
+        read_bytes(&name, &names, index)
+        if not is_utf8(name):
+            return None
+    for index in range(parsed.rows):
+        low, high = min(low, int64_at(&column, index)), max(high, int64_at(&column, index))
+    return parsed.rows, null_keys, low, high

@@ -1,0 +1,167 @@
+"""The arguments and the results that both implementations of the codec share."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol, TypeAlias
+
+import msgspec
+
+from rayqueue.format.ipc import Bytes
+
+HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
+
+# The limit for the records and the headers of one Kafka batch together. Each of them can become a few Python objects.
+MAX_ITEMS_PER_BATCH = 1_000_000
+MAX_OFFSET_DELTA = 2**31 - 1
+
+
+class Records(NamedTuple):
+    """The records of a batch, with one list for each column.
+
+    Attributes:
+        keys: The key of each record.
+        values: The value of each record.
+        headers: The headers of each record, or None if no record has any.
+        times: The timestamp of each record, in milliseconds since the epoch.
+    """
+
+    keys: list[bytes | None]
+    values: list[bytes | None]
+    headers: list[list[tuple[str, bytes | None]]] | None
+    times: list[int]
+
+
+class ArrowBatch(msgspec.Struct, gc=False):
+    """The records of a Kafka batch as an uncompressed Arrow message.
+
+    Attributes:
+        crc: The message's `ipc.wire_crc`.
+        optional_columns: The bits of the optional columns that a message of a typed topic has.
+        item_count: The number of records and headers.
+    """
+
+    message: bytes
+    crc: int
+    optional_columns: int
+    min_timestamp: int
+    max_timestamp: int
+    item_count: int
+
+
+class KafkaRun(msgspec.Struct, gc=False):
+    """Consecutive records in Kafka's encoding, with everything that the header of their Kafka batch needs.
+
+    Attributes:
+        payload: The uncompressed records. It is empty if compaction has removed all of them.
+        base_offset: The offset of the first record, or -1 if there is none.
+        next_offset: The offset at which a consumer continues.
+        base_timestamp: The timestamp of the first record, or -1 if there is none.
+        log_append_time: Whether all records have one timestamp, which the leader has set.
+    """
+
+    payload: bytes
+    count: int
+    base_offset: int
+    next_offset: int
+    base_timestamp: int
+    max_timestamp: int
+    leader_epoch: int
+    log_append_time: bool
+
+
+class JsonKind(enum.IntEnum):
+    """The forms of `json_columns` that the extension can convert."""
+
+    NULL = 0
+    BOOLEAN = 1
+    INTEGER = 2
+    FLOAT = 3
+    DECIMAL = 4
+    STRING = 5
+    BINARY = 6
+    UUID = 7
+    JSON = 8
+    DATE = 9
+    TIME = 10
+    TIMESTAMP = 11
+    DURATION = 12
+    STRUCT = 13
+    LIST = 14
+    MAP = 15
+
+
+class JsonField(msgspec.Struct, frozen=True, kw_only=True):
+    """The JSON form of a field, and the place of its values in an Arrow message.
+
+    Attributes:
+        node: The position of the field's node in the message. It is -1 for the row, and for a field that the message
+            lacks, whose kind is `NULL`.
+        buffer: The position of the field's first buffer in the message.
+        value_width: The size of a stored value in bytes, or 0 if it has no fixed size in bytes.
+        offset_width: The size of a stored offset in bytes, or 0 if the type has no offsets.
+        is_signed: Whether a stored integer has a sign.
+        is_widened: Whether a stored float32 is written as a float64.
+        scale: The number of digits after the decimal point of a decimal, or of the seconds of a time.
+        precision: The number of digits of a decimal.
+        has_zone: Whether a timestamp has a time zone.
+        list_size: The number of items that each list must have, or -1 if it can have any number.
+        null_size: The bytes that a null counts towards the limit for nulls.
+        children: The fields of a struct, the item of a list, or the entries of a map.
+        former_names: For a struct, each former name with the current one, or with None if the field was dropped.
+    """
+
+    kind: JsonKind
+    name: str = ""
+    nullable: bool = True
+    node: int = -1
+    buffer: int = -1
+    value_width: int = 0
+    offset_width: int = 0
+    is_signed: bool = True
+    is_widened: bool = False
+    scale: int = 0
+    precision: int = 0
+    has_zone: bool = False
+    list_size: int = -1
+    null_size: int = 0
+    children: tuple[JsonField, ...] = ()
+    former_names: dict[str, str | None] = {}  # noqa: RUF012 (A struct copies its mutable defaults.)
+
+
+class JsonLayout(msgspec.Struct, frozen=True):
+    """The JSON form of the rows that one schema version has stored.
+
+    Attributes:
+        row: The struct whose fields are the user's columns.
+        node_count: The number of field nodes of the stored user's columns. The system columns follow them.
+        buffer_count: The number of their buffers.
+        key_column: The position of the key column among the fields of `row`, or -1.
+        max_value_bytes: The limit for the JSON of one record, in both directions.
+        max_null_bytes: The limit for the `null_size` of all nulls in one batch.
+    """
+
+    row: JsonField
+    node_count: int
+    buffer_count: int
+    key_column: int
+    max_value_bytes: int
+    max_null_bytes: int
+
+
+class JsonConverter(Protocol):
+    """Converts between Kafka's records with JSON values and the messages of a typed topic. It is thread-safe.
+
+    It converts the usual spellings of valid values. For anything else it returns None, and the caller uses
+    `json_columns`, which accepts the rarer spellings and describes errors. Whenever it returns a result, that result is
+    what `json_columns` defines.
+    """
+
+    def from_kafka(
+        self, data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_append_time: bool, needs_keys: bool
+    ) -> ArrowBatch | None:
+        """Works like `plain.from_kafka`. With `needs_keys`, it returns None if a record has no key."""
+
+    def to_kafka(self, data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaRun | None:
+        """Works like `plain.to_kafka`. It stops before a row that it cannot convert, or returns None for the first."""
