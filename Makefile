@@ -55,7 +55,9 @@ $(BIN)/python:
 	@echo "Creating the virtual environment $(VENV)"
 	$(PYTHON) -m venv $(VENV)
 
-$(DEV): pyproject.toml | $(BIN)/python
+# The installation also builds the optional extension, if there is a C++ compiler.
+EXTENSION_SOURCES := $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
+$(DEV): pyproject.toml setup.py $(EXTENSION_SOURCES) | $(BIN)/python
 	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[demo,dev,serve]'
 	@touch $@

@@ -15,7 +15,12 @@ extension = Extension(
     include_dirs=[str(CODEC)],
     language="c++",
     # The C++ library of macOS formats floats from version 13.3 on.
-    extra_compile_args=["-std=c++17", "-O2", "-g0", *(["-mmacosx-version-min=13.3"] if sys.platform == "darwin" else [])],
+    extra_compile_args=[
+        "-std=c++17",
+        "-O2",
+        "-g0",
+        *(["-mmacosx-version-min=13.3"] if sys.platform == "darwin" else []),
+    ],
     # Without a compiler, the installation succeeds and rayqueue uses the plain codec.
     optional=os.environ.get("RAYQUEUE_CODEC") != "compiled",
 )

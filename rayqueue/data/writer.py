@@ -28,7 +28,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.accumulator import ProducerTopic
@@ -47,6 +46,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
+from rayqueue.format.codec import partition_of
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.replica import (

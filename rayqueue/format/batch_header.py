@@ -51,6 +51,13 @@ HAS_TOMBSTONES = 1 << 11
 HAS_RESCUED = 1 << 12
 OPTIONAL_COLUMNS = HAS_KEYS | HAS_HEADERS | HAS_TOMBSTONES | HAS_RESCUED
 LAYOUT_ATTRIBUTES = OPTIONAL_COLUMNS | SPARSE_BATCH
+# The producer or the topic chose a codec that Arrow lacks. Kafka consumers receive the batch in the chosen codec.
+SUBSTITUTE_CODEC = 1 << 13
+CODEC_ATTRIBUTES = {
+    **COMPRESSION_CODES,
+    "snappy": COMPRESSION_CODES["lz4"] | SUBSTITUTE_CODEC,
+    "gzip": COMPRESSION_CODES["zstd"] | SUBSTITUTE_CODEC,
+}
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.
 

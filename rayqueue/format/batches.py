@@ -18,7 +18,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
-from rayqueue.format import ipc, small_batches
+from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     CONTROL_BATCH,
@@ -34,6 +34,7 @@ from rayqueue.format.batch_header import (
     count_valid_entries,
     parse_entries,
 )
+from rayqueue.format.codec.types import Records
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schemas import deserialize_schema, serialize_schema, timestamp_array
 
@@ -123,9 +124,7 @@ def message_size(data: ipc.Bytes, start: int, entry: IndexEntry) -> int:
     return ipc.compressed_message_size(message[:header_length], message[header_length:])
 
 
-def read_records(
-    data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool = True
-) -> small_batches.Records | None:
+def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool = True) -> Records | None:
     """Copies the records out of a small batch of the default schema, without using Arrow.
 
     Args:
@@ -143,7 +142,7 @@ def read_records(
     length, header_length, count, attributes = entry.length, entry.header_length, entry.record_count, entry.attributes
     if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH) or entry.format_version != FORMAT_VERSION:
         return None
-    if count > small_batches.READ_RECORDS_MAX or length > small_batches.BYTES_MAX:
+    if count > codec.SMALL_BATCH_RECORDS or length > codec.SMALL_BATCH_BYTES:
         return None
     if start < 0 or start + length > len(data) or header_length > length:
         raise _corrupt(entry, "is incomplete")
@@ -151,10 +150,12 @@ def read_records(
     if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], entry.crc):
         raise _corrupt(entry, "does not match its CRC32C")
     try:
-        records = small_batches.read_batch(message, header_length, count)
+        records = codec.read_message(message)
     except CorruptRecord as error:
         raise _corrupt(entry, f"is corrupt ({error})") from error
-    if records is not None and attributes & LOG_APPEND_TIME:
+    if len(records.times) != count:
+        raise _corrupt(entry, f"has {len(records.times)} rows instead of {count}")
+    if attributes & LOG_APPEND_TIME:
         return records._replace(times=[entry.max_timestamp] * count)
     return records
 
@@ -267,21 +268,21 @@ def with_offsets(message: ipc.IpcMessage, offsets: Offsets) -> ipc.IpcMessage:
     return ipc.IpcMessage(message.length, nodes, buffers, message.codec, b"", body)
 
 
-def serialize_batch(batch: pa.RecordBatch, codec: str) -> pa.Buffer:
+def serialize_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer:
     """Returns the IPC message of a record batch, compressed with "none", "lz4" or "zstd"."""
-    if codec == "none":
+    if compression == "none":
         return batch.serialize()
     sink = pa.BufferOutputStream()  # Only the stream writer compresses. It writes the schema before the message.
-    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
+    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=compression)) as writer:
         writer.write_batch(batch)
         end = sink.tell()
     start = batch.schema.serialize().size
     return sink.getvalue().slice(start, end - start)
 
 
-def encode_batch(batch: pa.RecordBatch, codec: str = "none") -> ipc.IpcMessage:
+def encode_batch(batch: pa.RecordBatch, compression: str = "none") -> ipc.IpcMessage:
     """Returns the parts of the message that `serialize_batch` returns."""
-    return ipc.split_message(serialize_batch(batch, codec))
+    return ipc.split_message(serialize_batch(batch, compression))
 
 
 def gap_batch(

@@ -435,6 +435,12 @@ def _bits(array: pa.Array, bitmap: pa.Buffer) -> npt.NDArray[np.bool_]:
     return bits[skipped:].view(np.bool_)
 
 
+def offset_width(kind: pa.DataType) -> int:
+    """Returns the size in bytes of one offset of a list, map, string or binary type whose size is variable."""
+    types = pa.types
+    return 8 if types.is_large_list(kind) or types.is_large_string(kind) or types.is_large_binary(kind) else 4
+
+
 def value_offsets(array: pa.Array) -> Int64Array:
     """Returns the n + 1 positions at which the rows of a list, map, string or binary array start and end.
 
@@ -444,9 +450,7 @@ def value_offsets(array: pa.Array) -> Int64Array:
         return np.arange(array.offset, array.offset + len(array) + 1, dtype=np.int64) * int(array.type.list_size)
     if not len(array):
         return np.zeros(1, np.int64)
-    kind, types = array.type, pa.types
-    is_large = types.is_large_list(kind) or types.is_large_string(kind) or types.is_large_binary(kind)
-    dtype = np.dtype(np.int64 if is_large else np.int32)
+    dtype = np.dtype(f"i{offset_width(array.type)}")
     return np.frombuffer(array.buffers()[1], dtype, len(array) + 1, array.offset * dtype.itemsize).astype(np.int64)
 
 

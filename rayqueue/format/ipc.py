@@ -53,6 +53,7 @@ METADATA_V5 = 4  # MetadataVersion.V5
 _HEADER = struct.Struct(">BHqiiiqhiqqH6x")  # The CRC follows.
 _ZERO_CRC = b"00000000"
 VALUE_DIGITS = 2 * _HEADER.size + len(_ZERO_CRC)
+EMPTY_HEADER = b"0" * VALUE_DIGITS  # It stands for the batch header in a message that has not been stored.
 VERSION_DIGITS = b"%02x" % FORMAT_VERSION
 
 # Positions in the flatbuffer.

@@ -20,6 +20,9 @@ rounding is that of a number to the nearest value of a float column.
 
 An integer for a time has the unit of its column, such as milliseconds for `timestamp[ms]`. The unit is never guessed.
 
+This module defines the form. The extension in `codec` converts its usual spellings much faster, and leaves the rest to
+this module. A change of the form needs the same change there.
+
 Replica actors run this code on hostile input. It handles only storage types, so it never resolves an extension type. It
 builds arrays from their buffers, because the first call of `pa.array` imports pandas.
 """
@@ -51,6 +54,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import RecordTooLarge
+from rayqueue.format.codec.types import JsonField, JsonKind
 from rayqueue.format.column_types import (
     UUID,
     ColumnType,
@@ -58,6 +62,7 @@ from rayqueue.format.column_types import (
     fixed_width_values,
     is_list,
     is_text_or_bytes,
+    offset_width,
     validity,
     value_offsets,
 )
@@ -203,6 +208,10 @@ class JsonRows:
     def write(self, columns: Sequence[pa.Array]) -> list[dict[str, Any]]:
         """Returns the rows as objects for `encode_json`."""
         return self._row.write_fields(columns)
+
+    def describe(self) -> JsonField | None:
+        """Returns the form of the rows for the extension, or None if a column has a type that it cannot convert."""
+        return self._row.describe()
 
     def conversion_sizes(self, columns: Sequence[pa.Array]) -> Sizes:
         """Returns about how many bytes each row takes as Python objects and as text. Its stored size is no limit."""
@@ -484,6 +493,19 @@ class _Form(ABC):
     def write_present(self, array: pa.Array) -> list[Any]:
         """Converts an array without nulls."""
 
+    def describe(self) -> JsonField | None:
+        """Returns this form for the extension, or None if the extension cannot convert it."""
+        return None
+
+    def described(self, kind: JsonKind, children: Sequence[JsonField | None] = (), **details: Any) -> JsonField | None:
+        """Returns the result of `describe` for a kind, or None if one of the children has no description."""
+        if None in children:
+            return None
+        field, known = self.column.field, tuple(child for child in children if child is not None)
+        return JsonField(
+            kind=kind, name=field.name, nullable=field.nullable, null_size=self.null_size, children=known, **details
+        )
+
     def each(self, convert: Callable[[Any], Any], values: list[Any]) -> list[Any]:
         """Applies a function that raises `ValueError` or `ArithmeticError` for an invalid value."""
         results: list[Any] = []
@@ -561,6 +583,9 @@ class _Null(_Form):
     def write_present(self, array: pa.Array) -> list[Any]:
         return [None] * len(array)
 
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.NULL)
+
 
 class _Boolean(_Form):
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -569,6 +594,9 @@ class _Boolean(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return fixed_width_values(array.cast(pa.uint8()), np.dtype(np.bool_)).tolist()
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.BOOLEAN)
 
 
 class _Integer(_Form):
@@ -591,6 +619,9 @@ class _Integer(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return self.format(fixed_width_values(array, self.dtype))
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.INTEGER, value_width=self.dtype.itemsize, is_signed=self.dtype.kind == "i")
 
     def _to_integer(self, value: Any) -> int:
         if type(value) is str:
@@ -646,6 +677,9 @@ class _Float(_Form):
             values[index] = json.dumps(values[index])
         return values
 
+    def describe(self) -> JsonField | None:
+        return None if self._dtype == np.float16 else self.described(JsonKind.FLOAT, value_width=self._dtype.itemsize)
+
 
 def _to_float(value: Any) -> float:
     if type(value) is float:
@@ -690,6 +724,11 @@ class _Decimal(_Form):
         style = "f" if 0 <= self._scale <= self._precision else ""
         return [format(Decimal(f"{int.from_bytes(n, 'little', signed=True)}e{-self._scale}"), style) for n in stored]
 
+    def describe(self) -> JsonField | None:
+        if pa.types.is_decimal256(self.type) or not 0 <= self._scale <= self._precision:
+            return None
+        return self.described(JsonKind.DECIMAL, value_width=self._width, scale=self._scale, precision=self._precision)
+
 
 # Strings and bytes
 
@@ -706,6 +745,9 @@ class _String(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return array.to_pylist()
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.STRING, offset_width=offset_width(self.type))
 
 
 class _Json(_String):
@@ -726,6 +768,9 @@ class _Json(_String):
             for text in array.to_pylist()
         ]
 
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.JSON, offset_width=offset_width(self.type))
+
 
 class _Binary(_Form):
     """A binary type. It also accepts Python's bytes, with which a `RowHook` can fill a field."""
@@ -743,6 +788,11 @@ class _Binary(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return list(map(bytes_to_json, array.to_pylist()))
+
+    def describe(self) -> JsonField | None:
+        if self._size is None:
+            return self.described(JsonKind.BINARY, offset_width=offset_width(self.type))
+        return self.described(JsonKind.BINARY, value_width=self._size) if self._size else None
 
     def _to_bytes(self, value: Any) -> bytes:
         content = value if type(value) is bytes else self.parse(value)
@@ -767,6 +817,9 @@ class _Uuid(_Binary):
     def write_present(self, array: pa.Array) -> list[Any]:
         return [str(uuid.UUID(bytes=content)) for content in array.to_pylist()]
 
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.UUID, value_width=self._size)
+
 
 # Dates and times
 
@@ -786,6 +839,9 @@ class _Date(_Integer):
     def format(self, stored: npt.NDArray[Any]) -> list[Any]:
         days = stored // self._per_day
         return _format_moments(days.astype("M8[D]"), days, stored, "naive")
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.DATE, value_width=self.dtype.itemsize)
 
 
 class _WithUnit(_Integer):
@@ -835,6 +891,9 @@ class _Timestamp(_WithUnit):
         days = stored // (_SECONDS_PER_DAY * self.per_second)
         return _format_moments(stored.view(f"M8[{self.unit}]"), days, stored, "UTC" if self._has_zone else "naive")
 
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.TIMESTAMP, value_width=8, scale=self.digits, has_zone=self._has_zone)
+
 
 def _format_moments(
     moments: npt.NDArray[Any], days: npt.NDArray[Any], stored: npt.NDArray[Any], zone: Any
@@ -863,6 +922,9 @@ class _Time(_WithUnit):
         moments = np.datetime_as_string(stored.astype(f"M8[{self.unit}]")).tolist()
         return [moment.partition("T")[2] for moment in moments]
 
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.TIME, value_width=self.dtype.itemsize, scale=self.digits)
+
 
 class _Duration(_WithUnit):
     def parse(self, text: str) -> int:
@@ -877,6 +939,9 @@ class _Duration(_WithUnit):
 
     def format(self, stored: npt.NDArray[Any]) -> list[Any]:
         return list(map(self._to_text, stored.tolist()))
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.DURATION, value_width=8, scale=self.digits)
 
     def _to_text(self, count: int) -> str:
         seconds, fraction = divmod(abs(count), self.per_second)
@@ -922,6 +987,9 @@ class _Struct(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return self.write_fields(children_of(array)) if self._forms else [{}] * len(array)
+
+    def describe(self) -> JsonField | None:
+        return self.described(JsonKind.STRUCT, [form.describe() for form in self._forms])
 
     def read_fields(self, objects: list[dict[str, Any]], budget: _NullBudget) -> list[pa.Array]:
         if unknown := set().union(*objects).difference(self.names):
@@ -981,6 +1049,9 @@ class _RaggedTensor(_Struct):
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         return _checked_tensors(super().read_present(values, classes, budget), self.column)
 
+    def describe(self) -> JsonField | None:
+        return None
+
 
 def _checked_tensors(array: pa.Array, column: ColumnType) -> pa.Array:
     try:
@@ -1020,6 +1091,11 @@ class _List(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return _split_items(array, self.item.write(children_of(array)[0]))
+
+    def describe(self) -> JsonField | None:
+        if self._size is None:
+            return self.described(JsonKind.LIST, [self.item.describe()], offset_width=offset_width(self.type))
+        return self.described(JsonKind.LIST, [self.item.describe()], list_size=self._size)
 
     def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
         if self.column.tensor is not None:
@@ -1068,6 +1144,20 @@ class _FixedTensor(_List):
         items = self.item.write(children_of(array)[0])
         return np.fromiter(items, object, len(items)).reshape(-1, *self._stored_shape).transpose(self._axes).tolist()
 
+    def describe(self) -> JsonField | None:
+        """Describes a vector of numbers, which is a list of a fixed length without nulls."""
+        item = self.item.describe()
+        if (
+            len(self._shape) > 1
+            or not self._count
+            or item is None
+            or item.kind not in (JsonKind.INTEGER, JsonKind.FLOAT)
+        ):
+            return None
+        width = offset_width(self.type) if self._size is None else 0
+        required_item = msgspec.structs.replace(item, nullable=False)
+        return self.described(JsonKind.LIST, [required_item], offset_width=width, list_size=self._count)
+
 
 class _Map(_Form):
     def __init__(self, column: ColumnType) -> None:
@@ -1093,6 +1183,12 @@ class _Map(_Form):
         if type(self._key) is not _String:
             return maps
         return [entries if len(entries := dict(pairs)) == len(pairs) else pairs for pairs in maps]
+
+    def describe(self) -> JsonField | None:
+        if type(self._key) is not _String:
+            return None
+        entries = self.described(JsonKind.STRUCT, [self._key.describe(), self._item.describe()])
+        return self.described(JsonKind.MAP, [entries], offset_width=offset_width(self.type))
 
 
 def _map_entries(value: Any) -> Any:

@@ -20,9 +20,9 @@ Tombstones and rescued records can have nulls in required columns.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -68,9 +68,11 @@ from rayqueue.format.schemas import (
 
 INTEGER_KEY_BYTES = 8
 _MAX_CACHED_VERSIONS = 32
+_MAX_CACHED_CONVERSIONS = 32
 # The schema of a typed batch in memory has its version under this key. Segments have it in their batch headers instead.
 _VERSION_KEY = b"rayqueue:schema_version"
 
+T = TypeVar("T")
 Flags = npt.NDArray[np.bool_]
 
 
@@ -130,7 +132,6 @@ class LogSchema:
         root: The user's columns with their field ids. For an untyped topic, they are `key`, `value` and `headers`.
         declared: The declared type of each of these columns, in their order. Extension types are opaque.
         names: The names of the metadata columns.
-        conversions: The cache of the module `projection`. A global cache would keep evicted versions in memory.
     """
 
     def __init__(self, definition: SchemaDefinition) -> None:
@@ -140,9 +141,24 @@ class LogSchema:
         self.root: SchemaField = field_tree(definition).root
         self.declared = {child.name: ColumnType(child.to_field()) for child in self.root.children}
         self.names = MetadataColumns.for_columns({*self.declared, *self.root.former_names} if self.typed else ())
-        self.conversions: dict[Hashable, Any] = {}
+        self._conversions: dict[Hashable, Any] = {}
         self._stored: dict[int, pa.Schema] = {}
         self._counts: dict[int, tuple[int, int]] = {}
+
+    def conversion(self, create: Callable[..., T], *arguments: Hashable) -> T:
+        """Returns `create(self, *arguments)`, and caches it. A global cache would keep evicted versions alive."""
+        key, cache = (create, arguments), self._conversions
+        try:
+            conversion: T = cache[key]
+        except KeyError:
+            if len(cache) >= _MAX_CACHED_CONVERSIONS:
+                cache.clear()
+            conversion = cache[key] = create(self, *arguments)
+        return conversion
+
+    def cached_conversion(self, create: Callable[..., T], *arguments: Hashable) -> T | None:
+        """Returns the result of `conversion` if it is cached, and otherwise None."""
+        return self._conversions.get((create, arguments))
 
     @cached_property
     def former_names(self) -> FormerNames | None:

@@ -9,7 +9,6 @@ Source: the Apache Iceberg table specification ("Column Projection").
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
 
 import pyarrow as pa
 
@@ -25,9 +24,7 @@ from rayqueue.format.schemas import nulls
 
 # `Projection.apply_in_slices` divides a batch so that the nulls of one slice take at most about this much memory.
 _MAX_NULL_BYTES = 16 << 20
-_MAX_CACHED_CONVERSIONS = 32
 
-T = TypeVar("T")
 
 # Returns a number of nulls of a type.
 _Nulls = Callable[[int, pa.DataType], pa.Array]
@@ -140,20 +137,9 @@ class Projection:
         return int(size)
 
 
-def _cached(create: Callable[..., T], source: LogSchema, *arguments: Any) -> T:
-    """Returns `create(source, *arguments)`. The result is cached for as long as `source` is."""
-    cache, key = source.conversions, (create, arguments)
-    conversion: T | None = cache.get(key)
-    if conversion is None:
-        if len(cache) >= _MAX_CACHED_CONVERSIONS:
-            cache.clear()
-        conversion = cache[key] = create(source, *arguments)
-    return conversion
-
-
 def projection(source: LogSchema, attributes: int, target: LogSchema, columns: tuple[str, ...]) -> Projection:
     """Returns a cached `Projection` for readers, in which the column `key` is the key of the record."""
-    return _cached(Projection, source, attributes, target, columns)
+    return source.conversion(Projection, attributes, target, columns)
 
 
 def read_batches(
@@ -203,8 +189,8 @@ class LayoutConverter:
 
 def layout_converter(source: LogSchema, old_attributes: int, target: LogSchema, new_attributes: int) -> LayoutConverter:
     """Returns a cached `LayoutConverter`."""
-    return _cached(
-        LayoutConverter, source, old_attributes & LAYOUT_ATTRIBUTES, target, new_attributes & LAYOUT_ATTRIBUTES
+    return source.conversion(
+        LayoutConverter, old_attributes & LAYOUT_ATTRIBUTES, target, new_attributes & LAYOUT_ATTRIBUTES
     )
 
 

@@ -6,7 +6,7 @@ leads the partition serves the group. An `error` field holds an error code, whic
 
 from __future__ import annotations
 
-from rayqueue._internal.murmur2 import partition_of
+from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 

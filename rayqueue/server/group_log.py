@@ -25,16 +25,13 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NamedTuple
 
-import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, from_code
 from rayqueue.format.batches import decode, unpack_entries
-from rayqueue.format.ipc import wire_crc_of
+from rayqueue.format.codec import write_message
 from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
-from rayqueue.format.small_batches import WRITE_RECORDS_MAX, write_message
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
@@ -274,13 +271,4 @@ class ShardLog:
 def _encode_batch(records: Sequence[EncodedRecord], timestamp: int) -> tuple[Buffer, int]:
     """Returns the Arrow IPC message for records in the default schema, and its `ProduceBatch.crc`."""
     keys, values = [key for key, _ in records], [value for _, value in records]
-    if len(records) <= WRITE_RECORDS_MAX:
-        return write_message(keys, values, None, [timestamp] * len(records))
-    columns = [
-        binary_array(keys),
-        binary_array(values),
-        nulls(len(records), HEADERS_TYPE),
-        timestamp_array(np.full(len(records), timestamp, np.int64)),
-    ]
-    message = pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA).serialize()
-    return message, wire_crc_of(message)
+    return write_message(keys, values, None, [timestamp] * len(records))

@@ -13,7 +13,6 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
 from rayqueue.errors import (
     BufferFull,
@@ -26,6 +25,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.codec import partition_of
 from rayqueue.format.ipc import split_message
 from tests.simulation.producer import LEADERS, Cluster, SimulatedProducer
 

@@ -41,10 +41,10 @@ from rayqueue.format.batches import (
     read_records,
     unpack_entries,
 )
+from rayqueue.format.codec.types import Records
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import key_bytes
 from rayqueue.format.projection import read_batches
-from rayqueue.format.small_batches import Records
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 

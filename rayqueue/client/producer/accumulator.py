@@ -50,7 +50,8 @@ from rayqueue.client.values.serialization import (
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_KEYS, BatchLayout
+from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
+from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, write_message
 from rayqueue.format.column_types import boolean_array
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log_schema import LogSchema, SchemaHistory, timestamp_position
@@ -62,7 +63,6 @@ from rayqueue.format.schemas import (
     nulls,
     timestamp_array,
 )
-from rayqueue.format.small_batches import BYTES_MAX, WRITE_RECORDS_MAX, write_message
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
@@ -182,7 +182,7 @@ class ProducerTopic:
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.max_batch_size = min(batches, config.buffer_memory // 4)
         codec = settings.get("compression.type", "producer")
-        self.codec: str = config.compression_type if codec == "producer" else STORED_CODECS[codec]
+        self.codec: str = config.compression_type if codec == "producer" else codec
         strategy = config.partitioner if isinstance(config.partitioner, str) else settings.get("partitioner", "default")
         with_leader = [partition.partition for partition in info.partitions if partition.leader_endpoint]
         self.partitioner.configure(strategy, self.partition_count, with_leader)
@@ -372,10 +372,10 @@ class TopicBatch:
         """
         topic, source, config = self.topic, self.source, self.topic.config
         topic_id, partition_count = topic.info.topic_id, topic.partition_count
-        # `format.small_batches` encodes a few records of the default schema much faster than Arrow does.
-        small_size = min(config.batch_size, BYTES_MAX) if not topic.typed and topic.codec == "none" else 0
+        # The codec encodes a few records of the default schema much faster than Arrow does.
+        small_size = min(config.batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
         has_keys = type(source) is list and partition_count > 1 and source[KEY] is not None
-        small_count = MAX_KEYS_HASHED_IN_PYTHON if has_keys else WRITE_RECORDS_MAX
+        small_count = MAX_KEYS_HASHED_IN_PYTHON if has_keys else SMALL_BATCH_RECORDS
         if type(source) is not list:
             slices = self._slice_table(source, self.destination, config.max_request_size)
         elif self.size > small_size or self.count > small_count:
@@ -493,11 +493,11 @@ def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
 def _encode_table(
     slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str, memory: ClientMemory | None = None
 ) -> ProducerBatch:
-    message, crc = encode_batch(table, codec, memory)
+    message, crc = encode_batch(table, STORED_CODECS[codec], memory)
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
-    batch.attributes, batch.schema_version = COMPRESSION_CODES[codec] | layout.attributes, layout.schema_version
+    batch.attributes, batch.schema_version = CODEC_ATTRIBUTES[codec] | layout.attributes, layout.schema_version
     if codec != "none":
         batch.decompressed_size = declared_decompressed_size(message)
     return batch
@@ -546,7 +546,7 @@ class PartitionQueue:
                 or kind is ProducerBatch
                 or piece.layout != first.layout
                 or size > first.max_joined_size
-                or (kind is list and count > WRITE_RECORDS_MAX)
+                or (kind is list and count > SMALL_BATCH_RECORDS)
             ):
                 break
             slices.append(piece)

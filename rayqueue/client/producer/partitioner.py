@@ -21,8 +21,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue._internal.murmur2 import murmur2_column, partition_of
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format.codec import murmur2_column, partition_of
 from rayqueue.format.column_types import value_offsets
 
 Int64Array = npt.NDArray[np.int64]
@@ -133,7 +133,7 @@ def partitions_of_keys(keys: pa.Array, partition_count: int) -> Int64Array:
     """
     if not len(keys):
         return np.zeros(0, np.int64)
-    hashes = murmur2_column(*_key_buffers(keys))
+    hashes = np.frombuffer(murmur2_column(*_key_buffers(keys)), "<u4")
     partitions = (hashes & np.uint32(0x7FFFFFFF)).astype(np.int64) % partition_count
     if keys.null_count:
         valid = np.unpackbits(np.frombuffer(keys.buffers()[0], np.uint8), bitorder="little")

@@ -9,7 +9,7 @@ cdef int64_t NODES_AT = ipc.NODES_AT
 cdef int64_t BUFFERS_REFERENCE_AT = ipc.BUFFERS_REFERENCE_AT
 
 # The metadata of a message without rows and columns. The first `NODES_AT` bytes are the pattern for every message.
-cdef bytes empty_metadata = (b"0" * ipc.VALUE_DIGITS).join(
+cdef bytes empty_metadata = ipc.EMPTY_HEADER.join(
     ipc.metadata_template(ipc.IpcMessage(0, b"", b"", "none", b"", pyarrow.py_buffer(b"")))
 )
 cdef const uint8_t* METADATA_PATTERN = empty_metadata

@@ -86,7 +86,6 @@ cdef class FieldTable:
     cdef int node_count
     cdef int buffer_count
     cdef int64_t max_value_bytes
-    cdef int64_t max_null_bytes
     cdef list texts  # The objects to which the spans point.
 
     def __cinit__(self, layout):
@@ -101,7 +100,7 @@ cdef class FieldTable:
             raise MemoryError
         self.field_count = len(fields)
         self.node_count, self.buffer_count = layout.node_count, layout.buffer_count
-        self.max_value_bytes, self.max_null_bytes = layout.max_value_bytes, layout.max_null_bytes
+        self.max_value_bytes = layout.max_value_bytes
         self.texts = []
         for index, field in enumerate(fields):
             self._copy_field(&self.fields[index], field)

@@ -211,11 +211,11 @@ cdef class JsonParser:
     cdef int64_t null_budget
     cdef int64_t* last_use  # For each name of a dropped field, 1 + the last row of its struct that had the name.
 
-    def __cinit__(self, FieldTable table, MessageBuilder builder):
+    def __cinit__(self, FieldTable table, MessageBuilder builder, int64_t max_null_bytes):
         cdef const Field* field
         cdef int index
         self.table, self.columns, self.copier = table, builder.columns, JsonCopier()
-        self.null_budget = table.max_null_bytes
+        self.null_budget = max_null_bytes
         self.last_use = <int64_t*>calloc(table.name_count + 1, sizeof(int64_t))
         if self.last_use == NULL:
             raise MemoryError

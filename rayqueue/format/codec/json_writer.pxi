@@ -51,7 +51,7 @@ cdef int write_double(Buffer* output, double value) except -1 nogil:
         return append(output, b'"Infinity"', 10) if value > 0 else append(output, b'"-Infinity"', 11)
 
     cdef uint8_t[32] formatted
-    cdef Cursor text = cursor_of(Span(formatted, format_double(<char*>formatted, value)))
+    cdef Cursor text = Cursor(&formatted[0], &formatted[format_double(<char*>formatted, value)])
     if accept(&text, c'-'):
         append_byte(output, c'-')
     cdef Span first = read_digits(&text)

@@ -65,41 +65,43 @@ cdef class KafkaBatchReader:
     cdef int64_t count, base_timestamp, now_ms, min_timestamp, max_timestamp, item_count
     cdef bint uses_append_time
 
-    def __cinit__(self, FieldTable table, int64_t count, int64_t base_timestamp, int64_t now_ms, bint uses_append_time):
-        cdef int first_system_node
-        if table is None:
-            self.builder = MessageBuilder(RECORD_NODES)
-            self.records = declare_default_schema(self.builder)
-        else:
-            first_system_node = table.node_count
-            self.builder = MessageBuilder(first_system_node + RECORD_NODES)
-            self.parser = JsonParser(table, self.builder)
-            # The tombstones take the place of the values, which a typed topic does not store as bytes.
-            self.records = declare_records(
-                self.builder,
-                keys=first_system_node + 1,
-                values=first_system_node + 2 + HEADER_NODES,
-                headers=first_system_node + 2,
-                timestamps=first_system_node,
-            )
-            self.tombstones = self.records.values
-            declare_column(self.tombstones, 0, True)
+    def __cinit__(self, int64_t count, int64_t base_timestamp, int64_t now_ms, bint uses_append_time):
         self.count = self.item_count = count
         self.base_timestamp, self.now_ms, self.uses_append_time = base_timestamp, now_ms, uses_append_time
         self.min_timestamp, self.max_timestamp = INT64_MAX, -INT64_MAX - 1
 
-    cdef int read(self, data) except -1:
+    cdef object read_untyped(self, data):
         cdef Input source = Input(data)
-        if self.tombstones == NULL:
-            reserve(&self.records.values.values, source.span.size)
-        if source.span.size < MIN_BYTES_WITHOUT_GIL:
-            return self._read_records(cursor_of(source.span))
+        self.builder = MessageBuilder(RECORD_NODES)
+        self.records = declare_default_schema(self.builder)
+        reserve(&self.records.values.values, source.span.size)
+        self._read(source.span)
+        return self._finish(0)
+
+    cdef object read_typed(self, data, FieldTable table, int64_t max_null_bytes, bint needs_keys):
+        cdef Input source = Input(data)
+        cdef int timestamps = table.node_count
+        self.builder = MessageBuilder(timestamps + RECORD_NODES)
+        self.parser = JsonParser(table, self.builder, max_null_bytes)
+        # The tombstones take the place of the values, which a typed topic does not store as bytes.
+        self.records = declare_records(
+            self.builder, keys=timestamps + 1, values=timestamps + 6, headers=timestamps + 2, timestamps=timestamps
+        )
+        self.tombstones = self.records.values
+        declare_column(self.tombstones, 0, True)
+        self._read(source.span)
+        if needs_keys and self.records.keys.null_count:
+            decline()
+        return self._finish(self._omit_unused_columns())
+
+    cdef int _read(self, Span data) except -1:
+        if data.size < MIN_BYTES_WITHOUT_GIL:
+            return self._read_records(cursor_of(data))
         with nogil:
-            self._read_records(cursor_of(source.span))
+            self._read_records(cursor_of(data))
         return 0
 
-    cdef object finish(self):
-        cdef int optional_columns = 0 if self.tombstones == NULL else self._omit_unused_columns()
+    cdef object _finish(self, int optional_columns):
         message, crc = self.builder.finish(self.count)
         return ArrowBatch(message, crc, optional_columns, self.min_timestamp, self.max_timestamp, self.item_count)
 
@@ -164,9 +166,7 @@ cdef class KafkaBatchReader:
 
 
 def from_kafka(data, count, base_timestamp, now_ms, uses_append_time):
-    cdef KafkaBatchReader reader = KafkaBatchReader(None, count, base_timestamp, now_ms, uses_append_time)
-    reader.read(data)
-    return reader.finish()
+    return KafkaBatchReader(count, base_timestamp, now_ms, uses_append_time).read_untyped(data)
 
 
 # To Kafka
@@ -246,9 +246,10 @@ cdef class KafkaBatchWriter:
     cdef int write(self, data, entries, int64_t offset) except -1:
         cdef Input messages = Input(data), index = Input(entries)
         reserve(&self.payload, max(0, min(self.max_bytes, messages.span.size)))
-        if messages.span.size < MIN_BYTES_WITHOUT_GIL and not self.is_typed:
+        # Small columns can have much JSON, so only the limit bounds the work for a typed topic.
+        if self.max_bytes < MIN_BYTES_WITHOUT_GIL if self.is_typed else messages.span.size < MIN_BYTES_WITHOUT_GIL:
             return self._write_batches(messages.span, index.span, offset)
-        with nogil:  # Small columns can have much JSON.
+        with nogil:
             self._write_batches(messages.span, index.span, offset)
         return 0
 
@@ -387,7 +388,8 @@ cdef class KafkaBatchWriter:
         cdef int64_t offset_delta = wrapping_subtract(self.next_offset, self.base_offset)
         cdef int64_t size = 1 + varint_size(timestamp_delta) + varint_size(offset_delta)
         size += sized_size(key) + sized_size(value) + self.headers.size
-        if self.count and (self.payload.size + varint_size(size) + size > self.max_bytes or offset_delta > MAX_OFFSET_DELTA):
+        cdef bint fits = self.payload.size + varint_size(size) + size <= self.max_bytes
+        if self.count and not (fits and offset_delta <= MAX_OFFSET_DELTA):
             return False
         write_varint(&self.payload, size)
         append_byte(&self.payload, 0)
@@ -418,13 +420,12 @@ cdef class CompiledJsonConverter:
     def __cinit__(self, layout):
         self.table = FieldTable(layout)
 
-    def from_kafka(self, data, count, base_timestamp, now_ms, uses_append_time, needs_keys):
-        cdef KafkaBatchReader reader = KafkaBatchReader(self.table, count, base_timestamp, now_ms, uses_append_time)
+    def from_kafka(self, data, count, base_timestamp, now_ms, uses_append_time, needs_keys, max_null_bytes):
+        cdef KafkaBatchReader reader = KafkaBatchReader(count, base_timestamp, now_ms, uses_append_time)
         try:
-            reader.read(data)
+            return reader.read_typed(data, self.table, max_null_bytes, needs_keys)
         except Declined:
             return None
-        return None if needs_keys and reader.records.keys.null_count else reader.finish()
 
     def to_kafka(self, data, entries, offset, max_bytes):
         cdef KafkaBatchWriter writer = KafkaBatchWriter(self.table, max_bytes)

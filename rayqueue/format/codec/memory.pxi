@@ -32,7 +32,9 @@ cdef class Input:
 
     def __cinit__(self, source):
         PyObject_GetBuffer(source, &self.view, PyBUF_SIMPLE)
-        self.span = Span(<const uint8_t*>self.view.buf if self.view.len else NO_BYTES, self.view.len)
+        self.span = Span(<const uint8_t*>self.view.buf, self.view.len)
+        if self.span.data == NULL:
+            self.span.data = NO_BYTES
 
     def __dealloc__(self):
         PyBuffer_Release(&self.view)
@@ -59,7 +61,9 @@ cdef inline Span null_span() noexcept nogil:
 
 
 cdef inline Span span_of(const Buffer* buffer) noexcept nogil:
-    return Span(buffer.data if buffer.size else NO_BYTES, buffer.size)
+    if buffer.data == NULL:
+        return Span(NO_BYTES, 0)
+    return Span(buffer.data, buffer.size)
 
 
 cdef inline Cursor cursor_of(Span span) noexcept nogil:

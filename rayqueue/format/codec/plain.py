@@ -67,7 +67,6 @@ _PAIR = struct.Struct("<qq")
 _BOUNDS = struct.Struct("<ii")
 _INT32 = struct.Struct("<i")
 _INT64 = struct.Struct("<q")
-_NO_HEADER = b"0" * ipc.VALUE_DIGITS
 
 
 # Writing record messages
@@ -141,7 +140,7 @@ class _MessageWriter:
     def finish(self, rows: int) -> tuple[bytes, int]:
         body = pa.py_buffer(self._body)
         parts = ipc.IpcMessage(rows, bytes(self._nodes), bytes(self._buffers), "none", b"", body)
-        metadata = _NO_HEADER.join(ipc.metadata_template(parts))
+        metadata = ipc.EMPTY_HEADER.join(ipc.metadata_template(parts))
         return metadata + self._body, google_crc32c.extend(ipc.crc_of(body), metadata)
 
 
@@ -225,7 +224,9 @@ class _Message:
             raise CorruptRecord("The metadata is incomplete.")
         nodes, buffers = bytes(data[ipc.NODES_AT : nodes_end]), bytes(data[nodes_end + 8 : body_at])
         self.body = data[body_at:]
-        expected = ipc.metadata_template(ipc.IpcMessage(self.rows, nodes, buffers, "none", b"", pa.py_buffer(self.body)))
+        expected = ipc.metadata_template(
+            ipc.IpcMessage(self.rows, nodes, buffers, "none", b"", pa.py_buffer(self.body))
+        )
         if expected != (data[: ipc.VALUE_AT], data[ipc.CRC_END : body_at]) or self.rows < 0:
             raise CorruptRecord("The metadata does not describe an uncompressed batch of this size.")
         self.nodes: list[tuple[int, int]] = list(_PAIR.iter_unpack(nodes))
@@ -406,7 +407,9 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
     for entry in parsed[start:]:
         if _run_key(entry) != _run_key(first):
             break
-        columns = _RecordColumns(_Message(_message_of(_view(data), entry, parsed[0])), entry.attributes & SPARSE_BATCH > 0)
+        columns = _RecordColumns(
+            _Message(_message_of(_view(data), entry, parsed[0])), entry.attributes & SPARSE_BATCH > 0
+        )
         for row, row_offset in _rows_from(columns, entry, offset):
             timestamp = entry.max_timestamp if has_append_time else columns.timestamps.integer(row)
             if not run.count:

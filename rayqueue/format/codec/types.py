@@ -40,14 +40,16 @@ class ArrowBatch(msgspec.Struct, gc=False):
         crc: The message's `ipc.wire_crc`.
         optional_columns: The bits of the optional columns that a message of a typed topic has.
         item_count: The number of records and headers.
+        rescued_count: The number of records that do not fit the schema of a lenient topic.
     """
 
-    message: bytes
+    message: Bytes
     crc: int
     optional_columns: int
     min_timestamp: int
     max_timestamp: int
     item_count: int
+    rescued_count: int = 0
 
 
 class KafkaRun(msgspec.Struct, gc=False):
@@ -127,7 +129,7 @@ class JsonField(msgspec.Struct, frozen=True, kw_only=True):
     list_size: int = -1
     null_size: int = 0
     children: tuple[JsonField, ...] = ()
-    former_names: dict[str, str | None] = {}  # noqa: RUF012 (A struct copies its mutable defaults.)
+    former_names: dict[str, str | None] = {}
 
 
 class JsonLayout(msgspec.Struct, frozen=True):
@@ -139,7 +141,6 @@ class JsonLayout(msgspec.Struct, frozen=True):
         buffer_count: The number of their buffers.
         key_column: The position of the key column among the fields of `row`, or -1.
         max_value_bytes: The limit for the JSON of one record, in both directions.
-        max_null_bytes: The limit for the `null_size` of all nulls in one batch.
     """
 
     row: JsonField
@@ -147,7 +148,6 @@ class JsonLayout(msgspec.Struct, frozen=True):
     buffer_count: int
     key_column: int
     max_value_bytes: int
-    max_null_bytes: int
 
 
 class JsonConverter(Protocol):
@@ -159,9 +159,20 @@ class JsonConverter(Protocol):
     """
 
     def from_kafka(
-        self, data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_append_time: bool, needs_keys: bool
+        self,
+        data: Bytes,
+        count: int,
+        base_timestamp: int,
+        now_ms: int,
+        uses_append_time: bool,
+        needs_keys: bool,
+        max_null_bytes: int,
     ) -> ArrowBatch | None:
-        """Works like `plain.from_kafka`. With `needs_keys`, it returns None if a record has no key."""
+        """Works like `plain.from_kafka`.
+
+        It also returns None if `needs_keys` is true and a record has no key, or if the `null_size` of all nulls exceeds
+        `max_null_bytes`.
+        """
 
     def to_kafka(self, data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaRun | None:
         """Works like `plain.to_kafka`. It stops before a row that it cannot convert, or returns None for the first."""

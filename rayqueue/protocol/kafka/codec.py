@@ -5,6 +5,7 @@ A message is a dict whose keys are kio's field names, so that one handler can se
 * A decoded message lacks the keys of the fields that its version lacks.
 * A message that is encoded may omit keys, which get their defaults. Keys that the version lacks are ignored.
 * Durations and times are integers in milliseconds, UUIDs are 16 bytes, and arrays are lists.
+* Bytes that are encoded can be a list of pieces, which saves a copy.
 
 Reading and writing are generators that yield after every `ELEMENTS_PER_STEP` structures of an array, so that a server
 can do other work in the middle of a large message.
@@ -361,9 +362,11 @@ def _binary(length: _Type, copy: bool) -> _Type:
             return None
         return reader.take(size).tobytes() if copy else reader.take(size)
 
-    def write(output: bytearray, data: bytes | None) -> None:
-        length.write(output, -1 if data is None else len(data))
-        output += data or b""
+    def write(output: bytearray, data: bytes | list[bytes] | None) -> None:
+        pieces = data if isinstance(data, list) else [data or b""]
+        length.write(output, -1 if data is None else sum(map(len, pieces)))
+        for piece in pieces:
+            output += piece
 
     return _Type(read, write)
 

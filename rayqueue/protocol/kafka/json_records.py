@@ -11,7 +11,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -32,8 +31,7 @@ from rayqueue.format.json_columns import (
 )
 from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
 from rayqueue.format.projection import projection
-from rayqueue.format.schemas import binary_array, timestamp_array
-from rayqueue.protocol.kafka.records import KafkaRecords, key_and_header_columns
+from rayqueue.format.schemas import DEFAULT_SCHEMA, binary_array
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20
@@ -57,14 +55,11 @@ class InvalidJsonRecord(InvalidRecord):
         self.index = index
 
 
-@lru_cache(maxsize=256)
-def json_codec(schema: LogSchema) -> JsonCodec:
-    """Returns the codec for a schema version. Creating one can be slow, so this must not run on the event loop."""
-    return JsonCodec(schema)
-
-
 class JsonCodec:
-    """Converts between Kafka's records and the columns of one version of a typed topic. It is thread-safe."""
+    """Converts between Kafka's records and the columns of one version of a typed topic. It is thread-safe.
+
+    Creating a codec can be slow, so that must not happen on the event loop.
+    """
 
     def __init__(self, schema: LogSchema) -> None:
         self._schema = schema
@@ -76,8 +71,8 @@ class JsonCodec:
 
     # Producing
 
-    def to_batch(self, records: KafkaRecords, config: TopicConfig) -> pa.RecordBatch:
-        """Returns the records as a batch that the log can store.
+    def to_batch(self, records: pa.RecordBatch, config: TopicConfig) -> pa.RecordBatch:
+        """Converts records with the default schema to a batch that the topic's log can store.
 
         In a topic with a key column, the key of a record must equal that column. If the value lacks the column, the key
         fills it. An integer column is an exception, because any eight bytes would be read as some number. Only the key
@@ -90,7 +85,8 @@ class JsonCodec:
             InvalidJsonRecord: A record lacks its key, or does not match the schema of a strict topic.
             RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
         """
-        schema, keys, values = self._schema, records.keys, records.values
+        schema, (raw_keys, raw_values, headers, timestamps) = self._schema, records.columns
+        keys, values = raw_keys.to_pylist(), raw_values.to_pylist()
         if (longest := max(map(len, filter(None, values)), default=0)) > MAX_VALUE_BYTES:
             raise RecordTooLarge(
                 f"A record has {longest} bytes of JSON, but the limit is {MAX_VALUE_BYTES}. Use rayqueue's producer."
@@ -106,7 +102,6 @@ class JsonCodec:
             is_rescued, hook = True, self._row_hook(keys, values, checks_required=True)
             columns, reasons = self._partial_rows.read_leniently(_texts(values), hook, MAX_NULL_BYTES)
 
-        raw_keys, headers = key_and_header_columns(records)
         if schema.key_column:
             other_keys = self._keys_that_differ(keys, columns) if is_rescued else {}
             reasons = dict.fromkeys(other_keys, f"Field {schema.key_column!r}: {_OTHER_KEY}.") | reasons
@@ -117,7 +112,7 @@ class JsonCodec:
             )
         return schema.build_batch(
             columns,
-            timestamp_array(records.timestamps),
+            timestamps,
             keys=raw_keys,
             headers=headers,
             tombstones=boolean_array(np.array([value is None for value in values])) if None in values else None,
@@ -197,10 +192,8 @@ class JsonCodec:
 
     # Fetching
 
-    def to_records(
-        self, stored: pa.RecordBatch, version: LogSchema, max_bytes: int
-    ) -> tuple[pa.Array, pa.Array, pa.Array]:
-        """Returns the keys, the values and the headers of the first rows of a batch. There is at least one row.
+    def to_records(self, stored: pa.RecordBatch, version: LogSchema, max_bytes: int) -> pa.RecordBatch:
+        """Converts the first rows of a batch to records with the default schema. It converts at least one row.
 
         Args:
             stored: The rows as they are stored, without offsets.
@@ -210,6 +203,10 @@ class JsonCodec:
         Raises:
             RecordTooLarge: The conversion of the first row would take more than `MAX_CONVERSION_BYTES`.
         """
+        if not stored.num_rows:
+            return pa.RecordBatch.from_arrays(
+                [pa.nulls(0, kind) for kind in DEFAULT_SCHEMA.types], schema=DEFAULT_SCHEMA
+            )
         schema, names = self._schema, self._schema.names
         selected = projection(version, version.attributes_of(stored), schema, self._all_columns)
         size = _VALUE_EXPANSION * stored.nbytes + selected.added_bytes(stored)
@@ -226,7 +223,12 @@ class JsonCodec:
             values[index] = None
         if (rescued := batch.column(names.rescued_value)).null_count < len(rescued):
             values = [value if raw is None else raw for value, raw in zip(values, rescued.to_pylist(), strict=True)]
-        return batch.column(names.key), binary_array(values), batch.column(names.headers)
+        columns = [
+            batch.column(names.key),
+            binary_array(values),
+            *batch.select([names.headers, names.timestamp]).columns,
+        ]
+        return pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA)
 
     def _convertible_rows(self, batch: pa.RecordBatch, max_bytes: int) -> int:
         """Returns the number of leading rows whose JSON is about `max_bytes`, and which one call can convert."""

@@ -1,7 +1,8 @@
 """Kafka's Fetch API. The leader converts committed Arrow batches to Kafka batches for every request.
 
 The conversion starts exactly at the requested offset and stops at the client's limit. Small Arrow batches are joined,
-and large ones are split. There are no fetch sessions (KIP-227), so every request lists all of its partitions.
+and large ones are split. Records that were stored with compression are sent in the codec that their producer or their
+topic chose. There are no fetch sessions (KIP-227), so every request lists all of its partitions.
 """
 
 from __future__ import annotations
@@ -10,18 +11,13 @@ import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 
-import pyarrow as pa
-
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, StorageError
-from rayqueue.format.batches import unpack_entries
-from rayqueue.format.log_schema import LogSchema
 from rayqueue.net.memory import ALLOWANCE_BYTES, Charges
 from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.kafka.json_records import json_codec
-from rayqueue.protocol.kafka.records import RecordRun
+from rayqueue.protocol.kafka.conversion import StoredRecords
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
@@ -35,6 +31,7 @@ MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
 # A request with one of these session epochs is a full fetch, whatever its session id is (KIP-227).
 NO_SESSION_EPOCH, NEW_SESSION_EPOCH = -1, 0
+FIRST_ZSTD_VERSION = 10  # A consumer with an older version of the API cannot read zstd (KIP-110).
 
 
 @dataclass(slots=True)
@@ -45,6 +42,7 @@ class _PartitionFetch:
         offset: The offset after the batches that have been read.
         available_bytes: What is left of the partition's limit.
         response: The partition's entry in the response.
+        batches: The pieces of the Kafka batches.
     """
 
     key: str | bytes
@@ -78,15 +76,17 @@ class _Converted:
     """The Kafka batches of one read.
 
     Attributes:
+        size: Their size, in bytes.
         count: The number of records in them.
         next_offset: The offset after them.
-        remainder: The records that were decoded but did not fit.
+        remainder: The batches that were read, if some of their records did not fit.
     """
 
-    data: bytes
+    pieces: list[bytes]
+    size: int
     count: int
     next_offset: int
-    remainder: list[RecordRun]
+    remainder: StoredRecords | None
 
 
 class DelayedFetch:
@@ -121,37 +121,36 @@ class DelayedFetch:
 
 
 class RemainderCache:
-    """Keeps the rest of a large Arrow batch for the next fetch, which would otherwise decode the whole batch again.
+    """Keeps the rest of a large Arrow batch for the next fetch, which would otherwise read the whole batch again.
 
     An entry belongs to one leader epoch, in which committed records never change.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._entries: dict[tuple[Partition, int, int], tuple[list[RecordRun], int, asyncio.TimerHandle]] = {}
+        self._entries: dict[tuple[Partition, int, int], tuple[StoredRecords, asyncio.TimerHandle]] = {}
         self._size = 0
 
-    def put(self, partition: Partition, offset: int, runs: list[RecordRun]) -> None:
-        """Keeps the records from `offset` on. The oldest entries are evicted if the cache is full."""
+    def put(self, partition: Partition, offset: int, stored: StoredRecords) -> None:
+        """Keeps the records for a fetch at `offset`. The oldest entries are evicted if the cache is full."""
         key = partition, partition.leader_epoch, offset
-        size = sum(run.rows.get_total_buffer_size() for run in runs)
         self._remove(key)
-        while self._entries and self._size + size > MAX_REMAINDER_BYTES:
+        while self._entries and self._size + stored.size > MAX_REMAINDER_BYTES:
             self._remove(next(iter(self._entries)))
-        self._entries[key] = runs, size, self._loop.call_later(REMAINDER_LIFETIME_S, self._remove, key)
-        self._size += size
+        self._entries[key] = stored, self._loop.call_later(REMAINDER_LIFETIME_S, self._remove, key)
+        self._size += stored.size
 
-    def take(self, partition: Partition, offset: int) -> list[RecordRun]:
-        """Removes and returns the records from `offset` on, or an empty list."""
+    def take(self, partition: Partition, offset: int) -> StoredRecords | None:
+        """Removes and returns the records for a fetch at `offset`, if there are any."""
         return self._remove((partition, partition.leader_epoch, offset))
 
-    def _remove(self, key: tuple[Partition, int, int]) -> list[RecordRun]:
+    def _remove(self, key: tuple[Partition, int, int]) -> StoredRecords | None:
         if key not in self._entries:
-            return []
-        runs, size, timer = self._entries.pop(key)
+            return None
+        stored, timer = self._entries.pop(key)
         timer.cancel()
-        self._size -= size
-        return runs
+        self._size -= stored.size
+        return stored
 
 
 class FetchApi:
@@ -178,7 +177,7 @@ class FetchApi:
         max_bytes = min(body["max_bytes"], self._context.config.fetch_max_bytes)
         await self._read_until(request, fetches, max_bytes)
         for fetch in fetches:
-            fetch.response["records"] = b"".join(fetch.batches)
+            fetch.response["records"] = fetch.batches
         return {"responses": [topic for topic in body["topics"] if topic["partitions"]]}
 
     async def _read_until(self, request: KafkaRequest, fetches: list[_PartitionFetch], max_bytes: int) -> None:
@@ -190,7 +189,7 @@ class FetchApi:
             while True:
                 async for fetch in in_steps(fetches):
                     try:
-                        await self._read(fetch, delayed, size)
+                        await self._read(fetch, delayed, size, request.version)
                     except RayQueueError as error:
                         if isinstance(error, CorruptRecord | StorageError):  # A consumer handles the others itself.
                             request.connection.count_rejection(self._partitions.topic_name(fetch.key), error)
@@ -208,7 +207,7 @@ class FetchApi:
             charges.add_response(-size.used_bytes)
             delayed.close()
 
-    async def _read(self, fetch: _PartitionFetch, delayed: DelayedFetch, size: _ResponseSize) -> None:
+    async def _read(self, fetch: _PartitionFetch, delayed: DelayedFetch, size: _ResponseSize, version: int) -> None:
         """Adds the new records of a partition to its response.
 
         The first record of a response is returned even if it exceeds the limits, so that a consumer can always make
@@ -231,29 +230,31 @@ class FetchApi:
             return
         if account.fetches_must_wait:
             await size.charges.wait_to_respond()
-            await self._read(fetch, delayed, size)
+            await self._read(fetch, delayed, size, version)
             return
-        runs, available_bytes = self._remainders.take(partition, fetch.offset), size.max_bytes - size.used_bytes
+        stored, available_bytes = self._remainders.take(partition, fetch.offset), size.max_bytes - size.used_bytes
         wanted = max(0, min(available_bytes, fetch.available_bytes))
         limit = account.read_limit(wanted)
         size.charges.add_response(wanted)  # The first record is read even if it exceeds the limit.
         try:
-            converted = await partition.read_log(partial(_convert, runs, fetch.offset, high_watermark, limit))
+            converted = await partition.read_log(
+                partial(_convert, stored, fetch.offset, high_watermark, limit, version)
+            )
         finally:
             size.charges.add_response(-wanted)
-        if size.used_bytes and len(converted.data) > available_bytes:
+        if size.used_bytes and converted.size > available_bytes:
             size.is_full = True
             return
-        if converted.remainder:
+        if converted.remainder is not None:
             self._remainders.put(partition, converted.next_offset, converted.remainder)
-        fetch.batches.append(converted.data)
+        fetch.batches += converted.pieces
         partition.topic.traffic.records_out += converted.count
-        partition.topic.traffic.bytes_out += len(converted.data)
+        partition.topic.traffic.bytes_out += converted.size
         fetch.offset = converted.next_offset
-        fetch.available_bytes -= len(converted.data)
-        size.used_bytes += len(converted.data)
-        size.charges.add_response(len(converted.data))
-        # A read decodes a whole Arrow batch, which is wasteful for the last few bytes of a response.
+        fetch.available_bytes -= converted.size
+        size.used_bytes += converted.size
+        size.charges.add_response(converted.size)
+        # A read checks a whole Arrow batch, which is wasteful for the last few bytes of a response.
         size.is_full = size.used_bytes >= size.max_bytes * 3 // 4
         size.is_complete |= fetch.offset < high_watermark or fetch.available_bytes <= 0
 
@@ -264,58 +265,40 @@ def _start_fetch(key: str | bytes, entry: Message) -> _PartitionFetch:
     return _PartitionFetch(key, index, leader_epoch, entry["fetch_offset"], entry["partition_max_bytes"], response)
 
 
-def _convert(runs: list[RecordRun], offset: int, end: int, limit: int, log: Log) -> _Converted:
+def _convert(stored: StoredRecords | None, offset: int, end: int, limit: int, version: int, log: Log) -> _Converted:
     """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
 
     Args:
-        runs: The records from `offset` on if they are already decoded, or an empty list.
+        stored: The batches from `offset` on, if an earlier fetch has read them.
         offset: The first offset.
         end: The high watermark.
-        limit: The maximum size. Only a single record can exceed it.
+        limit: The maximum size before compression. Only a single record can exceed it.
+        version: The version of the request.
         log: The partition's log.
     """
-    batches: list[bytes] = []
-    runs, size, total, leader_epoch = list(runs), 0, 0, NO_EPOCH
-    # A batch that fills the rest of the limit would cost as much as the first one, and most of it would be cut off.
-    while not batches or (runs and size < limit // 2):
-        if not runs and not (runs := _read_runs(log, offset, end, limit)):
-            break
-        run = runs.pop(0)
-        leader_epoch, count = run.leader_epoch, 0
-        if len(run.offsets):
-            batch, count = _write_batch(log.schemas.current, run, limit - size)
-            if batches and size + len(batch) > limit:
-                runs.insert(0, run)
+    pieces: list[bytes] = []
+    uncompressed_size, count, empty_run = 0, 0, None
+    while not pieces or stored is not None:
+        if stored is None:
+            if (found := log.read(offset, max(1, limit), end)) is None:
                 break
-            batches.append(batch)
-            size += len(batch)
-            total += count
-        if count < len(run.offsets):
-            runs.insert(0, run.slice(count, len(run.offsets)))
-        offset = run.slice(0, count).next_offset
-    if not batches and leader_epoch != NO_EPOCH:
-        batches.append(records.write_empty_batch(offset, leader_epoch))
-    return _Converted(b"".join(batches), total, offset, runs)
-
-
-def _read_runs(log: Log, offset: int, end: int, max_bytes: int) -> list[RecordRun]:
-    """Reads and decodes batches from `offset` on. A corrupt batch raises an error only if it is the first one."""
-    found = log.read(offset, max(1, max_bytes), end)
-    if found is None:
-        return []
-    try:
-        return records.read_runs(pa.py_buffer(found.data), unpack_entries(found.entries), log.schemas, offset)
-    except CorruptRecord as error:
-        if error.offset is None or not offset < error.offset < end:
-            raise
-        return _read_runs(log, offset, error.offset, max_bytes)
-
-
-def _write_batch(schema: LogSchema, run: RecordRun, max_bytes: int) -> tuple[bytes, int]:
-    """Encodes the first rows of a run that fit, and returns the batch and its number of rows."""
-    if not schema.typed:
-        run = run.slice(0, max(1, len(run.offsets) * max_bytes // max(1, run.rows.nbytes)))
-        keys, values, headers, _ = run.rows.columns
-        return records.write_batch(run, keys, values, headers, max_bytes)
-    keys, values, headers = json_codec(schema).to_records(run.rows, run.schema, max_bytes)
-    return records.write_batch(run.slice(0, len(keys)), keys, values, headers, max_bytes)
+            stored = StoredRecords(found, log.schemas)
+        available = limit - uncompressed_size - records.HEADER_SIZE
+        run = stored.to_kafka(offset, available)
+        if pieces and run.count and len(run.payload) > available:
+            break
+        if run.count:
+            is_readable = stored.codec != "zstd" or version >= FIRST_ZSTD_VERSION
+            pieces += records.write_batch(run, stored.codec if is_readable else "none")
+            uncompressed_size += records.HEADER_SIZE + len(run.payload)
+            count += run.count
+        else:
+            empty_run = run
+        offset = run.next_offset
+        if offset >= stored.next_offset:
+            stored = None
+        elif pieces and uncompressed_size >= limit * 3 // 4:  # The run has probably ended at the limit.
+            break
+    if not pieces and empty_run is not None:
+        pieces = records.write_batch(empty_run)
+    return _Converted(pieces, sum(map(len, pieces)), count, offset, stored)

@@ -10,25 +10,21 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
 
-import pyarrow as pa
-
-from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
-from rayqueue.format import ipc, small_batches
-from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_RESCUED, NO_PRODUCER
-from rayqueue.format.batches import int64_values, serialize_batch
+from rayqueue.format import codec
+from rayqueue.format.batch_header import NO_PRODUCER
+from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
 from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schema_changes import UNTYPED_VERSION
-from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.kafka import apis, records
+from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, json_codec
-from rayqueue.protocol.kafka.records import KafkaBatch, KafkaColumns, KafkaRecords
+from rayqueue.protocol.kafka.conversion import ProducedBatch
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
+from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
@@ -37,9 +33,11 @@ from rayqueue.server.replication.partition import NO_EPOCH, Partition
 
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
-WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // records.MAX_ITEMS_PER_BATCH
+WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // MAX_ITEMS_PER_BATCH
 # Finding the values that do not fit the schema of a lenient topic can take this many times as long as a conversion.
 RESCUE_WORK_FACTOR = 8
+# The loop converts a request of this size itself, because a thread switch would cost more than the work.
+MAX_INLINE_BYTES = 256 << 10 if codec.NAME == "compiled" else SMALL_FRAME_BYTES
 
 
 @dataclass(slots=True)
@@ -78,13 +76,12 @@ class ProduceApi:
             key, topic["partition_responses"] = topic_key(topic), []
             entries += [(topic, key, entry) for entry in topic.pop("partition_data")]
         appends: list[_Append] = []
-        if len(entries) <= ITEMS_PER_STEP and request.size <= SMALL_FRAME_BYTES:
+        if len(entries) <= ITEMS_PER_STEP and request.size <= MAX_INLINE_BYTES:
             for topic, key, entry in entries:
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             entries = []
-            # The loop converts a small request itself. The size of compressed batches and JSON does not bound the work.
-            if not any(append.topic.typed or append.source.codec != "none" for append in appends):
-                return self._append(request, self._convert_all(appends))
+            if (converted := self._convert_inline(appends)) is not None:
+                return self._append(request, converted)
         request.connection.pause_reading()  # The next request must not overtake this one.
         return self._convert_on_pool(request, entries, appends)
 
@@ -103,6 +100,20 @@ class ProduceApi:
         return response
 
     # Converting
+
+    def _convert_inline(self, appends: list[_Append]) -> list[_Converted] | None:
+        """Converts the batches of a small request. Returns None if one of them is invalid or needs more work."""
+        now_ms, converted = int(self._context.wall_clock() * 1000), []
+        for append in appends:
+            schema = append.partition.topic.schemas.current
+            try:
+                produced = conversion.from_kafka_quickly(append.source, schema, append.partition.config, now_ms)
+            except RayQueueError:  # `_convert_all` reports the error.
+                return None
+            if produced is None:
+                return None
+            converted.append(_describe(append, schema, produced))
+        return converted
 
     async def _convert_on_pool(
         self, request: KafkaRequest, entries: list[tuple[Message, str | bytes, Message]], appends: list[_Append]
@@ -135,12 +146,12 @@ class ProduceApi:
             cost = batch_limit  # A batch that cannot be parsed may have caused this much work.
             try:
                 data = records.decompress(append.source, batch_limit)
-                parsed = _parse(append, data, now_ms)
-                cost = len(data) + WORK_BYTES_PER_ITEM * parsed.item_count
-                batch, message = _convert(append, parsed, len(data))
-                cost *= RESCUE_WORK_FACTOR if append.rescued_records else 1
-                cost = max(cost, len(message), ipc.declared_decompressed_size(message))
-                converted.append((append, batch, message))
+                schema = append.partition.topic.schemas.current
+                produced = conversion.from_kafka(append.source, data, schema, append.partition.config, now_ms)
+                cost = len(data) + WORK_BYTES_PER_ITEM * produced.records.item_count
+                cost *= RESCUE_WORK_FACTOR if produced.records.rescued_count else 1
+                cost = max(cost, len(produced.message), len(produced.records.message))
+                converted.append(_describe(append, schema, produced))
             except RayQueueError as error:
                 append.fail(error)
             work += cost
@@ -180,63 +191,25 @@ class ProduceApi:
         return future
 
 
-def _parse(append: _Append, data: bytes, now_ms: int) -> KafkaRecords | KafkaColumns:
-    columns = None if append.topic.typed else records.read_columns(append.source, data)
-    uses_append_time = append.partition.config.message_timestamp_type == "LogAppendTime"
-    return columns or records.read_records(append.source, data, now_ms, uses_append_time)
-
-
-def _to_batch(append: _Append, schema: LogSchema, parsed: KafkaRecords | KafkaColumns) -> pa.RecordBatch:
-    """Returns the records as a batch of the given schema version."""
-    if isinstance(parsed, KafkaColumns):
-        return pa.RecordBatch.from_arrays(list(parsed), schema=DEFAULT_SCHEMA)
-    if not schema.typed:
-        return pa.RecordBatch.from_arrays(records.default_columns(parsed), schema=DEFAULT_SCHEMA)
-    return json_codec(schema).to_batch(parsed, append.partition.config)
-
-
-def _convert(append: _Append, parsed: KafkaRecords | KafkaColumns, size: int) -> tuple[ProduceBatch, Buffer]:
-    """Returns the description and the Arrow message of a batch whose uncompressed records have `size` bytes."""
-    topic, source, count = append.topic, append.source, append.source.record_count
-    codec = append.partition.config.compression_type
-    codec = STORED_CODECS[source.codec if codec == "producer" else codec]
-    attributes, schema_version = COMPRESSION_CODES[codec], UNTYPED_VERSION
-    message: Buffer
-    if (
-        isinstance(parsed, KafkaRecords)
-        and not topic.typed
-        and codec == "none"
-        and count <= small_batches.WRITE_RECORDS_MAX
-        and size <= small_batches.BYTES_MAX
-    ):
-        message, crc = small_batches.write_message(*parsed)
-        min_timestamp, max_timestamp = min(parsed.timestamps), max(parsed.timestamps)
-    else:
-        schema = append.partition.topic.schemas.current
-        rows = _to_batch(append, schema, parsed)
-        attributes, schema_version = attributes | schema.attributes_of(rows), schema.version
-        if attributes & HAS_RESCUED:
-            append.rescued_records = count - rows.column(schema.names.rescued_error).null_count
-        message = serialize_batch(rows, codec)
-        crc = ipc.wire_crc_of(message)
-        timestamps = int64_values(rows.column(schema.names.timestamp))
-        min_timestamp, max_timestamp = int(timestamps.min()), int(timestamps.max())
+def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _Converted:
+    """Returns the arguments with which a converted batch is appended."""
+    source, append.rescued_records = append.source, produced.records.rescued_count
     batch = ProduceBatch(
-        topic_id=topic.topic_id,
+        topic_id=append.topic.topic_id,
         partition=append.partition.index,
         leader_epoch=NO_EPOCH,
         producer_id=source.producer_id,
         producer_epoch=source.producer_epoch,
         base_sequence=source.base_sequence,
-        record_count=count,
-        min_timestamp=min_timestamp,
-        max_timestamp=max_timestamp,
-        attributes=attributes,
-        crc=crc,
-        schema_version=schema_version,
+        record_count=source.record_count,
+        min_timestamp=produced.records.min_timestamp,
+        max_timestamp=produced.records.max_timestamp,
+        attributes=produced.attributes,
+        crc=produced.crc,
+        schema_version=schema.version,
         is_pipelined=source.producer_id != NO_PRODUCER,
     )
-    return batch, message
+    return append, batch, produced.message
 
 
 def _set_error(response: Message, error: RayQueueError) -> None:

@@ -8,7 +8,7 @@ name a compression codec in its custom metadata.
 Extension types are opaque here, except that the leader checks tensors against their shapes. Ray's tensor types read
 the memory that the shape describes, regardless of the length of the stored list.
 
-Small batches from rayqueue's own producer skip Arrow, because `small_batches.check_message` recognizes them faster.
+Small untyped batches from rayqueue's codec skip Arrow, because `codec.check_message` recognizes them faster.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -33,12 +33,13 @@ from rayqueue.errors import (
     RecordTooLarge,
     SchemaMismatch,
 )
-from rayqueue.format import ipc, small_batches
+from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_CODES,
     HAS_RESCUED,
     NO_PRODUCER,
     OPTIONAL_COLUMNS,
+    SUBSTITUTE_CODEC,
     BatchHeader,
     BatchLayout,
     parse_valid_entries,
@@ -121,27 +122,24 @@ class LogValidator:
 
         size = len(body)
         layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS if self._typed else 0)
-        small = None
-        if (
-            not (self._typed or batch.schema_version)
-            and size <= config.max_message_bytes
-            and size <= self._broker_config.socket_request_max_bytes
-        ):
-            small = small_batches.check_message(metadata, body)
-        if small is not None:
-            template, null_keys, timestamps = small
-            rows, codec = len(timestamps), "none"
-            low, high = min(timestamps), max(timestamps)
+        max_size = min(codec.SMALL_BATCH_BYTES, config.max_message_bytes, self._broker_config.socket_request_max_bytes)
+        is_small = size <= max_size and not (self._typed or batch.schema_version)
+        if is_small and (summary := codec.check_message(view)) is not None:
+            rows, null_keys, low, high = summary
+            template, compression = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :]), "none"
+            if batch.attributes:
+                raise _attributes_error(batch, compression)
         else:
             message = ipc.split_message(pa.py_buffer(view))
-            if batch.attributes != COMPRESSION_CODES[message.codec] | layout.attributes:
+            ignored = 0 if message.codec == "none" else SUBSTITUTE_CODEC
+            if batch.attributes & ~ignored != COMPRESSION_CODES[message.codec] | layout.attributes:
                 # This must precede decoding, because the attributes decide whether the event loop validates the batch.
                 raise _attributes_error(batch, message.codec)
             schema = self._schemas.version(batch.schema_version)
             stored = schema.stored(layout.attributes)
             _check_layout(message, schema, layout.attributes)
             size = self._check_sizes(message)
-            template, rows, codec = ipc.metadata_template(message), message.length, message.codec
+            template, rows, compression = ipc.metadata_template(message), message.length, message.codec
             records = _decode(template, message.body, schema, stored)
             if size > config.max_message_bytes:
                 for columns in schema.limited_columns(records):
@@ -152,8 +150,6 @@ class LogValidator:
 
         if rows != batch.record_count:
             raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
-        if batch.attributes != COMPRESSION_CODES[codec] | layout.attributes:
-            raise _attributes_error(batch, codec)
         if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
             raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
         if low != batch.min_timestamp or high != batch.max_timestamp:
@@ -173,10 +169,10 @@ class LogValidator:
                 "schema.validation to lenient."
             )
         target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
-        return validated if target == layout else self._convert(validated, records, codec, target)
+        return validated if target == layout else self._convert(validated, records, compression, target)
 
     def _convert(
-        self, batch: ValidatedBatch, records: pa.RecordBatch, codec: str, target: BatchLayout
+        self, batch: ValidatedBatch, records: pa.RecordBatch, compression: str, target: BatchLayout
     ) -> ValidatedBatch:
         """Returns the batch in the target layout, or unchanged if it would become too large."""
         source, version = batch.layout, self._schemas.version
@@ -187,9 +183,9 @@ class LogValidator:
         room = min(_MAX_GROWTH_FACTOR * size + _MAX_GROWTH_BYTES, self._broker_config.socket_request_max_bytes - size)
         if converter.added_bytes(records) > room:
             return batch
-        message = encode_batch(converter.convert(records), codec)
+        message = encode_batch(converter.convert(records), compression)
         template, size = ipc.metadata_template(message), message.body.size
-        if codec != "none":
+        if compression != "none":
             size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
         size += ipc.CRC_END + len(template[1])
         return ValidatedBatch(template, message.body, ipc.crc_of(message.body), size, target)
@@ -239,7 +235,7 @@ def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -
 
 def _decode(template: tuple[bytes, bytes], body: pa.Buffer, schema: LogSchema, stored: pa.Schema) -> pa.RecordBatch:
     """Decodes and fully validates the message that would be stored."""
-    file = _MessageFile((b"0" * ipc.VALUE_DIGITS).join(template), body)
+    file = _MessageFile(ipc.EMPTY_HEADER.join(template), body)
     try:
         records = pa.ipc.read_record_batch(pa.ipc.read_message(pa.PythonFile(file, "r")), stored)
         records.validate(full=True)
@@ -275,9 +271,9 @@ def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> 
         )
 
 
-def _attributes_error(batch: ProduceBatch, codec: str) -> ProtocolError:
+def _attributes_error(batch: ProduceBatch, compression: str) -> ProtocolError:
     return ProtocolError(
-        f"The attributes {batch.attributes} do not match the batch's compression ({codec}) or its topic."
+        f"The attributes {batch.attributes} do not match the batch's compression ({compression}) or its topic."
     )
 
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.producer.partitioner import UNASSIGNED, Partitioner, key_to_bytes, partitions_of_keys
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format.codec import partition_of
 
 MANY = 1_000_003
 

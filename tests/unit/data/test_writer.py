@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.config.clients import ProducerConfig
@@ -34,6 +33,7 @@ from rayqueue.data.writer import (
     written_by,
 )
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.format.codec import partition_of
 from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE

@@ -28,13 +28,14 @@ from rayqueue.errors import (
     SchemaMismatch,
     UnsupportedVersion,
 )
-from rayqueue.format import ipc, small_batches
+from rayqueue.format import codec as record_codec
+from rayqueue.format import ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.format.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.codec import write_message
 from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
 from rayqueue.format.schemas import DEFAULT_SCHEMA
-from rayqueue.format.small_batches import write_message
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
@@ -351,7 +352,7 @@ def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: s
 
     for _ in range(1500 * soak):
         data = mutate(original, rng)
-        with mock.patch.object(small_batches, "check_message", return_value=None):
+        with mock.patch.object(record_codec, "check_message", return_value=None):
             by_arrow = attempt(data)
         assert attempt(data) == by_arrow
         outcomes[isinstance(by_arrow, tuple)] += 1

@@ -13,18 +13,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue._internal.murmur2 import partition_of
 from rayqueue.client.producer.partitioner import partitions_of_keys
 from rayqueue.client.values.decoding import to_storage
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format import json_columns
+from rayqueue.format.codec import partition_of
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import TIMESTAMP_TYPE
+from rayqueue.format.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.kafka.records import KafkaRecords
 from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.codec.twins import check_json_parser, check_json_writer, kafka_payload, plain_records
 from tests.schemas import typed_definition
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
@@ -32,6 +32,8 @@ POINT = pa.struct([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.st
 
 
 class Topic:
+    """Converts with `JsonCodec`, and checks that the extension agrees or declines."""
+
     def __init__(self, schema, key_column=""):
         self.definition = typed_definition(schema, key_column)
         self.version = LogSchema(self.definition)
@@ -46,20 +48,19 @@ class Topic:
         return batch
 
     def produce(self, values, keys=None, **settings):
-        records = KafkaRecords(keys or [None] * len(values), values, None, [0] * len(values))
-        batch = self.codec.to_batch(records, TopicConfig.parse(settings))
+        config, count = TopicConfig.parse(settings), len(values)
+        if values:
+            check_json_parser(self.version, kafka_payload(keys, values), count, config)
+        records = pa.record_batch([keys or [None] * count, values, [None] * count, [0] * count], schema=DEFAULT_SCHEMA)
+        batch = self.codec.to_batch(records, config)
         batch.validate(full=True)
         self.version.check_rows(batch)
         return batch
 
     def consume(self, batch):
-        keys, values = [], []
-        while len(keys) < batch.num_rows:
-            next_keys, next_values, _ = self.codec.to_records(batch.slice(len(keys)), self.version, 1 << 40)
-            assert next_keys.type == next_values.type == pa.binary()
-            keys += next_keys.to_pylist()
-            values += next_values.to_pylist()
-        return keys, values
+        records = plain_records(batch, self.version, self.version)
+        check_json_writer(batch, self.version, self.version)
+        return records["key"].to_pylist(), records["value"].to_pylist()
 
     def rejected(self, values, keys=None, **options):
         with pytest.raises(InvalidJsonRecord) as caught:
@@ -305,7 +306,7 @@ def test_small_columns_cannot_become_huge_json():
     topic = Topic({"x": pa.list_(pa.struct({name: pa.bool_()}))})
     batch = topic.produce([b'{"x":[{},{}]}', b'{"x":[%s{}]}' % (b"{}," * 10_000)])
     many = pa.concat_batches([batch.slice(0, 1)] * 100)
-    _, values, _ = topic.codec.to_records(many, topic.version, 2_000_000)
+    values = topic.codec.to_records(many, topic.version, 2_000_000)["value"]
     assert values.nbytes == pytest.approx(2_000_000, rel=0.2)
     with pytest.raises(RecordTooLarge):
         topic.consume(batch)
@@ -316,7 +317,7 @@ def test_conversion_stops_before_a_row_with_too_many_values():
     flags = pa.Array.from_buffers(pa.bool_(), count, [None, pa.py_buffer(bytes(count // 8))])
     topic = Topic({"x": pa.list_(pa.bool_())})
     batch = topic.batch([pa.ListArray.from_arrays([0, 1, 50_001, count - 1, count], flags)])
-    converted = [topic.codec.to_records(batch.slice(start), topic.version, 1 << 40)[0] for start in (0, 1, 3)]
+    converted = [topic.codec.to_records(batch.slice(start), topic.version, 1 << 40) for start in (0, 1, 3)]
     assert list(map(len, converted)) == [2, 1, 1]
     assert topic.consume(batch.slice(1, 1))[1] == [b'{"x":[%sfalse]}' % (b"false," * 49_999)]
     with pytest.raises(RecordTooLarge):
@@ -339,12 +340,10 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.protocol.kafka.json_records import JsonCodec
-from rayqueue.protocol.kafka.records import KafkaRecords
 batch = pa.ipc.open_stream(sys.argv[1]).read_next_batch()
 schema = LogSchema(SchemaDefinition(sys.stdin.buffer.read(), "id"))
 codec = JsonCodec(schema)
-keys, values, _ = (column.to_pylist() for column in codec.to_records(batch, schema, 1 << 30))
-assert codec.to_batch(KafkaRecords(keys, values, None, [0] * len(keys)), TopicConfig.parse({})).equals(batch)
+assert codec.to_batch(codec.to_records(batch, schema, 1 << 30), TopicConfig.parse({})).equals(batch)
 assert "pandas" not in sys.modules
 """
     subprocess.run(

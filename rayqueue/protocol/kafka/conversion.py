@@ -1,0 +1,259 @@
+"""Conversion between Kafka's record batches and the stored batches of untyped and typed topics.
+
+The codec converts only uncompressed messages, so this module adds and removes compression with Arrow. It also decides
+between the two converters for JSON. The extension converts what it can, and `JsonCodec` converts or rejects the rest.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import takewhile
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.config.topic import STORED_CODECS, TopicConfig
+from rayqueue.errors import CorruptRecord
+from rayqueue.format import codec, ipc
+from rayqueue.format.batch_header import (
+    CODEC_ATTRIBUTES,
+    COMPRESSION_MASK,
+    ENTRY_SIZE,
+    HAS_RESCUED,
+    LAYOUT_ATTRIBUTES,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    SUBSTITUTE_CODEC,
+    BatchHeader,
+    IndexEntry,
+    pack_entry,
+    parse_entries,
+)
+from rayqueue.format.batches import decode, encode_batch, offsets_of, serialize_batch, unpack_entries, with_offsets
+from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaRun
+from rayqueue.format.json_layout import json_layout
+from rayqueue.format.log_schema import LogSchema, SchemaHistory
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.segment import LogSlice
+from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
+from rayqueue.protocol.kafka.records import KafkaBatch
+
+# In a quick conversion, the nulls of a typed topic may take this many times the size of the records.
+_QUICK_NULL_FACTOR = 32
+_KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
+
+
+def _create_converter(stored: LogSchema, current: LogSchema) -> JsonConverter | None:
+    """Returns the extension's converter for two versions. This can be slow, so it must not run on the event loop."""
+    layout = json_layout(stored, current, MAX_VALUE_BYTES)
+    return None if layout is None else codec.json_converter(layout)
+
+
+# From a producer to the log
+
+
+class ProducedBatch(msgspec.Struct, gc=False):
+    """A Kafka batch in the form in which a native producer would have sent it.
+
+    Attributes:
+        records: The uncompressed message and its description.
+        message: The message in the codec in which it is stored.
+        crc: The `ipc.wire_crc` of `message`.
+        attributes: The bits for its compression and its optional columns.
+    """
+
+    records: ArrowBatch
+    message: bytes | pa.Buffer
+    crc: int
+    attributes: int
+
+
+def from_kafka(
+    batch: KafkaBatch, data: ipc.Bytes, schema: LogSchema, config: TopicConfig, now_ms: int
+) -> ProducedBatch:
+    """Converts the batch of a Kafka producer. It can be slow, so it must not run on the event loop.
+
+    Args:
+        batch: The batch.
+        data: Its uncompressed records.
+        schema: The topic's current schema.
+        config: The topic's settings.
+        now_ms: The timestamp for records that have none.
+
+    Raises:
+        InvalidRecord: The records are inconsistent, or do not match the schema of a strict topic.
+        RecordTooLarge: The batch has too many headers, or too much JSON.
+    """
+    arguments = data, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)
+    if not schema.typed:
+        records = codec.from_kafka(*arguments)
+    else:
+        converter = schema.conversion(_create_converter, schema)
+        converted = converter and converter.from_kafka(*arguments, config.compacted, MAX_NULL_BYTES)
+        records = converted or _parse_json(codec.from_kafka(*arguments), schema, config)
+    codec_name = _codec_for(batch, config)
+    if codec_name == "none":
+        return ProducedBatch(records, records.message, records.crc, records.optional_columns)
+    rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
+    message = serialize_batch(rows, STORED_CODECS[codec_name])
+    attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
+    return ProducedBatch(records, message, ipc.wire_crc_of(message), attributes)
+
+
+def from_kafka_quickly(batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int) -> ProducedBatch | None:
+    """Works like `from_kafka` if the work is proportional to the size of the batch. Otherwise it returns None."""
+    if batch.codec != "none" or _codec_for(batch, config) != "none":
+        return None
+    arguments = batch.payload, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)
+    records = None
+    if not schema.typed:
+        records = codec.from_kafka(*arguments)
+    elif (converter := schema.cached_conversion(_create_converter, schema)) is not None:
+        records = converter.from_kafka(*arguments, config.compacted, _QUICK_NULL_FACTOR * len(batch.payload))
+    return records and ProducedBatch(records, records.message, records.crc, records.optional_columns)
+
+
+def _uses_append_time(config: TopicConfig) -> bool:
+    return config.message_timestamp_type == "LogAppendTime"
+
+
+def _codec_for(batch: KafkaBatch, config: TopicConfig) -> str:
+    """Returns the codec in which Kafka would store a batch."""
+    return batch.codec if config.compression_type == "producer" else config.compression_type
+
+
+def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> ArrowBatch:
+    """Converts the values of a record message with `JsonCodec`."""
+    rows = schema.conversion(JsonCodec).to_batch(pa.ipc.read_record_batch(untyped.message, DEFAULT_SCHEMA), config)
+    message, columns = rows.serialize(), schema.attributes_of(rows)
+    rescued_count = rows.num_rows - rows.column(schema.names.rescued_error).null_count if columns & HAS_RESCUED else 0
+    return msgspec.structs.replace(
+        untyped, message=message, crc=ipc.wire_crc_of(message), optional_columns=columns, rescued_count=rescued_count
+    )
+
+
+# From the log to a consumer
+
+
+class StoredRecords:
+    """Stored batches that have been checked and decompressed, from which fetches take one run after the other.
+
+    Args:
+        found: The batches as the log has returned them. Those from the first corrupt one on are left out.
+        schemas: The versions of the topic's schema.
+
+    Attributes:
+        next_offset: The offset after the last batch.
+        codec: The codec of the first compressed batch by its name in Kafka, or "none". A consumer may lack the library
+            for any codec that its producers have not chosen, so it must not get another one.
+
+    Raises:
+        CorruptRecord: The first batch is corrupt.
+        UnsupportedVersion: The first batch has an unknown format version.
+    """
+
+    def __init__(self, found: LogSlice, schemas: SchemaHistory) -> None:
+        self._schemas = schemas
+        self._data, self._entries = found.data, found.entries
+        first = self._entry(0)
+        self._schema = schemas.version(first.schema_version)
+        count = codec.count_intact_batches(found.data, found.entries)
+        if not count:
+            self._decode(0, 1, check_crc=True)  # This raises the error that describes the problem.
+            raise CorruptRecord(f"The batch at offset {first.base_offset} is corrupt.", offset=first.base_offset)
+        self._entries = found.entries[: count * ENTRY_SIZE]
+        self.next_offset = self._entry(count - 1).last_offset + 1
+        self.codec = "none"
+        attributes = unpack_entries(self._entries)["attributes"] if count > 1 else [first.attributes]
+        if np.bitwise_or.reduce(attributes) & COMPRESSION_MASK:
+            compressed = next(int(one) for one in attributes if one & COMPRESSION_MASK)
+            self.codec = _KAFKA_CODECS[compressed & (COMPRESSION_MASK | SUBSTITUTE_CODEC)]
+            self._decompress()
+
+    @property
+    def size(self) -> int:
+        """The memory that the batches take, in bytes."""
+        return len(self._data) + len(self._entries)
+
+    def to_kafka(self, offset: int, max_bytes: int) -> KafkaRun:
+        """Returns the next records that can share a Kafka batch. It can be slow, so it must not run on the event loop.
+
+        Args:
+            offset: The first offset that is wanted. It must be below `next_offset`.
+            max_bytes: The limit for the payload. The first record is returned even if it is larger.
+
+        Raises:
+            CorruptRecord: A batch is inconsistent.
+            RecordTooLarge: The first record is too large to convert to JSON.
+        """
+        try:
+            if not self._schema.typed:
+                return codec.to_kafka(self._data, self._entries, offset, max_bytes)
+            converter = self._schema.conversion(_create_converter, self._schemas.current)
+            run = converter and converter.to_kafka(self._data, self._entries, offset, max_bytes)
+            return run or self._write_json(offset, max_bytes)
+        except CorruptRecord as error:
+            if error.offset is not None:
+                raise
+            raise CorruptRecord(f"A batch at or after offset {offset} is corrupt. {error}", offset=offset) from error
+
+    def _write_json(self, offset: int, max_bytes: int) -> KafkaRun:
+        """Is `to_kafka` with `JsonCodec`."""
+        entries = parse_entries(self._entries)
+        start = bisect_left(entries, offset, key=lambda entry: entry.last_offset)
+        rows, header = self._join_run(entries, start)
+        if header.attributes & SPARSE_BATCH:
+            rows, offsets = rows.remove_column(rows.num_columns - 1), offsets_of(rows)
+        else:
+            offsets = np.arange(header.base_offset, header.base_offset + rows.num_rows)
+        skipped = int(np.searchsorted(offsets, offset))
+        records = self._schemas.current.conversion(JsonCodec).to_records(rows.slice(skipped), self._schema, max_bytes)
+        stop = skipped + records.num_rows
+        if stop < len(offsets):
+            header.last_offset = int(offsets[stop]) - 1
+        header.attributes, header.schema_version = header.attributes & LOG_APPEND_TIME | SPARSE_BATCH, 0
+        message, entry = _stored_form(with_offsets(encode_batch(records), offsets[skipped:stop]), header, 0)
+        return codec.to_kafka(message, entry, offset, max_bytes)
+
+    def _decompress(self) -> None:
+        """Replaces the batches with one uncompressed batch for each run."""
+        entries, start = parse_entries(self._entries), 0
+        data, new_entries = bytearray(), bytearray()
+        while start < len(entries):
+            rows, header = self._join_run(entries, start)
+            message, entry = _stored_form(encode_batch(rows), header, len(data))
+            data += message
+            new_entries += entry
+            start = bisect_left(entries, header.last_offset + 1, start + 1, key=lambda entry: entry.last_offset)
+        self._data, self._entries = memoryview(data), bytes(new_entries)
+
+    def _join_run(self, entries: list[IndexEntry], start: int) -> tuple[pa.RecordBatch, BatchHeader]:
+        """Joins the batches from `start` on that can share a Kafka batch. Returns their rows and a header for them."""
+        key = _run_key(entries[start])
+        stop = start + sum(1 for _ in takewhile(lambda row: _run_key(entries[row]) == key, range(start, len(entries))))
+        batches = self._decode(start, stop, check_crc=False)
+        header = entries[start].header()
+        header.last_offset = entries[stop - 1].last_offset
+        header.attributes &= LAYOUT_ATTRIBUTES | LOG_APPEND_TIME
+        return batches[0] if len(batches) == 1 else pa.concat_batches(batches), header
+
+    def _decode(self, start: int, stop: int, check_crc: bool) -> list[pa.RecordBatch]:
+        data = pa.py_buffer(self._data).slice(self._entry(start).position - self._entry(0).position)
+        return decode(data, unpack_entries(self._entries)[start:stop], self._schema, check_crc=check_crc)
+
+    def _entry(self, row: int) -> IndexEntry:
+        return parse_entries(self._entries[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE])[0]
+
+
+def _run_key(entry: IndexEntry) -> tuple[int, int | None]:
+    """Returns a value that is equal for batches which can share a Kafka batch."""
+    append_time = entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
+    return entry.leader_epoch, append_time
+
+
+def _stored_form(message: ipc.IpcMessage, header: BatchHeader, position: int) -> tuple[bytes, bytes]:
+    """Returns a message with stored metadata, and its index entry. Only the entry has the batch header."""
+    metadata = ipc.EMPTY_HEADER.join(ipc.metadata_template(message))
+    stored = b"".join((metadata, message.body))
+    return stored, pack_entry(header, position, len(stored), len(metadata))

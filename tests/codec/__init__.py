@@ -1,0 +1,1 @@
+"""The tests of both implementations of the codec, and of the conversions that use it."""

@@ -1,0 +1,164 @@
+"""Compares the extension with its plain twins. The tests and the fuzzer share these checks.
+
+Each `check` function accepts hostile input. It raises `AssertionError` if the implementations disagree.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import BatchHeader, pack_entry
+from rayqueue.format.batches import encode_batch
+from rayqueue.format.codec import plain
+from rayqueue.format.codec.types import JsonConverter, KafkaRun
+from rayqueue.format.json_layout import json_layout
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
+
+_EXTENSION = "rayqueue.format.codec._compiled"
+compiled: Any = importlib.import_module(_EXTENSION) if importlib.util.find_spec(_EXTENSION) else None
+
+NOW_MS = 123_456
+NO_LIMIT = 1 << 40
+
+
+def header_of(
+    base_offset: int, count: int, attributes: int = 0, leader_epoch: int = 7, version: int = 0
+) -> BatchHeader:
+    """Returns the header of a batch without a producer. Its timestamps are `NOW_MS`."""
+    last_offset = base_offset + count - 1
+    return BatchHeader(
+        base_offset, last_offset, count, leader_epoch, -1, -1, -1, NOW_MS, NOW_MS, attributes, 0, version
+    )
+
+
+def store(*batches: tuple[ipc.IpcMessage, BatchHeader]) -> tuple[bytes, bytes]:
+    """Returns the consecutive messages and the index entries of batches, as a log would read them."""
+    data = entries = b""
+    for message, header in batches:
+        stored = ipc.to_log_batch(message, header)
+        entries += pack_entry(header, 1000 + len(data), len(stored.metadata) + len(stored.body), len(stored.metadata))
+        data += b"".join((stored.metadata, stored.body))
+    return data, entries
+
+
+def store_rows(rows: pa.RecordBatch, attributes: int = 0, version: int = 0) -> tuple[bytes, bytes]:
+    """Returns `store` for one batch at offset 0."""
+    return store((encode_batch(rows), header_of(0, max(1, rows.num_rows), attributes, version=version)))
+
+
+def kafka_payload(keys: Sequence[bytes | None] | None, values: Sequence[bytes | None], headers: Any = None) -> bytes:
+    """Returns records in Kafka's encoding, with the timestamp delta 0."""
+    message, _ = plain.write_message(keys, values, headers, [0] * len(values))
+    return plain.to_kafka(message, pack_entry(header_of(0, len(values)), 0, len(message), 0), 0, NO_LIMIT).payload
+
+
+def _outcome(function: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except (CorruptRecord, InvalidRecord, RecordTooLarge, ValueError) as error:
+        return type(error)
+
+
+def check_twins(name: str, *arguments: Any) -> Any:
+    """Calls one function of both implementations. Returns their result, or the type of their error."""
+    expected = _outcome(getattr(plain, name), *arguments)
+    if compiled is not None:
+        actual = _outcome(getattr(compiled, name), *arguments)
+        assert actual == expected, f"{name}: {actual!r:.500} != {expected!r:.500}"
+    return expected
+
+
+def check_kafka_records(data: bytes, count: int, base_timestamp: int, uses_append_time: bool = False) -> bool:
+    """Checks the conversion of a producer's records in both directions. Returns whether they are valid."""
+    converted = check_twins("from_kafka", data, count, base_timestamp, NOW_MS, uses_append_time)
+    if isinstance(converted, type):
+        return False
+    assert check_record_message(converted.message)
+    entry = pack_entry(header_of(0, count), 0, len(converted.message), 0)
+    run = check_twins("to_kafka", converted.message, entry, 0, NO_LIMIT)
+    assert check_twins("from_kafka", run.payload, count, run.base_timestamp, NOW_MS, False) == converted
+    return True
+
+
+def check_record_message(message: bytes) -> bool:
+    """Checks the readers of one message. Returns whether the leader would accept it without Arrow's validation."""
+    records = check_twins("read_message", message)
+    if check_twins("check_message", message) is None:
+        return False
+    rows = pa.ipc.read_record_batch(message, DEFAULT_SCHEMA)
+    rows.validate(full=True)
+    assert (rows["key"].to_pylist(), rows["value"].to_pylist()) == (records.keys, records.values)
+    return True
+
+
+def check_stored_batches(data: bytes, entries: bytes, offset: int, max_bytes: int) -> None:
+    """Checks the functions that read the batches of an untyped topic."""
+    check_twins("count_intact_batches", data, entries)
+    check_twins("to_kafka", data, entries, offset, max_bytes)
+
+
+# JSON
+
+
+def _create_converter(stored: LogSchema, current: LogSchema) -> JsonConverter | None:
+    layout = json_layout(stored, current, MAX_VALUE_BYTES)
+    return None if compiled is None or layout is None else compiled.json_converter(layout)
+
+
+def converter_of(stored: LogSchema, current: LogSchema) -> JsonConverter | None:
+    """Returns the extension's converter, or None if the extension is not built or lacks one of the types."""
+    return stored.conversion(_create_converter, current)
+
+
+def check_json_parser(schema: LogSchema, payload: bytes, count: int, config: TopicConfig) -> pa.RecordBatch | None:
+    """Checks that whatever the extension parses is what `JsonCodec` stores. Returns None if the extension declines."""
+    converter = converter_of(schema, schema)
+    arguments = payload, count, 0, NOW_MS, False
+    converted = converter and _outcome(converter.from_kafka, *arguments, config.compacted, MAX_NULL_BYTES)
+    if isinstance(converted, type):
+        assert converted is _outcome(plain.from_kafka, *arguments)
+    if converted is None or isinstance(converted, type):
+        return None
+    untyped = plain.from_kafka(*arguments)
+    json_codec = schema.conversion(JsonCodec)
+    expected = json_codec.to_batch(pa.ipc.read_record_batch(untyped.message, DEFAULT_SCHEMA), config)
+    assert converted.crc == ipc.wire_crc_of(pa.py_buffer(converted.message))
+    assert converted.optional_columns == schema.attributes_of(expected)
+    assert (converted.min_timestamp, converted.max_timestamp) == (untyped.min_timestamp, untyped.max_timestamp)
+    rows = pa.ipc.read_record_batch(converted.message, expected.schema)
+    rows.validate(full=True)
+    schema.check_rows(rows)
+    # Arrow considers NaN different from itself and 0.0 equal to -0.0, but their JSON shows them exactly.
+    assert rows.equals(expected) or b"NaN" in payload
+    assert _outcome(plain_records, rows, schema, schema) == _outcome(plain_records, expected, schema, schema)
+    return rows
+
+
+def plain_records(rows: pa.RecordBatch, stored: LogSchema, current: LogSchema) -> pa.RecordBatch:
+    """Returns all rows as records with the default schema, as `JsonCodec` converts them."""
+    json_codec = current.conversion(JsonCodec)
+    parts = [json_codec.to_records(rows, stored, NO_LIMIT)]
+    while (done := sum(part.num_rows for part in parts)) < rows.num_rows:
+        parts.append(json_codec.to_records(rows.slice(done), stored, NO_LIMIT))
+    return pa.concat_batches(parts)
+
+
+def check_json_writer(rows: pa.RecordBatch, stored: LogSchema, current: LogSchema) -> int:
+    """Checks that the extension writes valid rows as `JsonCodec` does. Returns the number of written rows."""
+    converter = converter_of(stored, current)
+    data, entries = store_rows(rows, stored.attributes_of(rows), stored.version)
+    run: KafkaRun | None = converter and converter.to_kafka(data, entries, 0, NO_LIMIT)
+    if run is None or not run.count:
+        return 0
+    expected = plain.to_kafka(*store_rows(plain_records(rows.slice(0, run.count), stored, current)), 0, NO_LIMIT)
+    assert run == expected, f"{run.payload!r:.1000} != {expected.payload!r:.1000}"
+    return run.count
