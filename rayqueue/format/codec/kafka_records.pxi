@@ -15,6 +15,7 @@ cdef inline int read_varint(int64_t* number, Cursor* source) except -1 nogil:
     cdef uint64_t zigzag = 0
     cdef uint8_t byte
     cdef int position
+    number[0] = 0
     for position in range(min(MAX_VARINT_BYTES, source.end - source.at)):
         byte = source.at[position]
         zigzag |= <uint64_t>(byte & 0x7F) << 7 * position

@@ -294,15 +294,16 @@ class _RecordColumns:
         self.keys = _Column(message, 0, 0, rows, True, 0)
         self.values = _Column(message, 1, 3, rows, True, 0)
         self._lists = _Column(message, 2, 6, rows, True, None)
-        self._names = _Column(message, 4, 9, 0, True, 0)
-        self._contents = _Column(message, 5, 12, self._names.length, True, 0)
+        self._pairs = _Column(message, 3, 8, 0, False, None)
+        self._names = _Column(message, 4, 9, self._pairs.length, True, 0)
+        self._contents = _Column(message, 5, 12, self._pairs.length, True, 0)
         self.timestamps = _Column(message, 6, 15, rows, False, 8)
         self.offsets = _Column(message, 7, 17, rows, False, 8) if is_sparse else None
 
     def headers(self, row: int) -> list[tuple[bytes, bytes | None]]:
         if self._lists.is_null(row):
             return []
-        pairs = range(*self._lists.bounds(row, self._names.length))
+        pairs = range(*self._lists.bounds(row, self._pairs.length))
         return [(self._names.value(pair) or b"", self._contents.value(pair)) for pair in pairs]
 
 

@@ -99,21 +99,23 @@ def write_message(keys, values, headers, times):
 
 cdef struct HeaderColumns:
     Column lists
+    Column pairs
     Column names
     Column contents
 
 
 cdef int open_headers(HeaderColumns* headers, const Message* message, int64_t node, int64_t buffer) except -1 nogil:
     open_column(&headers.lists, message, node, buffer, message.rows, 4, NO_VALUES)
-    open_column(&headers.names, message, node + 2, buffer + 3, 0, 4, VARIABLE_SIZE)
-    return open_column(&headers.contents, message, node + 3, buffer + 6, headers.names.length, 4, VARIABLE_SIZE)
+    open_column(&headers.pairs, message, node + 1, buffer + 2, 0, 0, NO_VALUES)
+    open_column(&headers.names, message, node + 2, buffer + 3, headers.pairs.length, 4, VARIABLE_SIZE)
+    return open_column(&headers.contents, message, node + 3, buffer + 6, headers.pairs.length, 4, VARIABLE_SIZE)
 
 
 cdef inline int read_header_bounds(Bounds* pairs, const HeaderColumns* headers, int64_t row) except -1 nogil:
     if is_null(&headers.lists, row):
         pairs[0] = Bounds(0, 0)
         return 0
-    return read_bounds(pairs, &headers.lists, row, headers.names.length)
+    return read_bounds(pairs, &headers.lists, row, headers.pairs.length)
 
 
 cdef inline int read_header(Span* name, Span* content, const HeaderColumns* headers, int64_t pair) except -1 nogil:

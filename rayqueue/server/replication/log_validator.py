@@ -19,6 +19,8 @@ Followers receive batches that a leader has validated, so they check only the CR
 
 from __future__ import annotations
 
+from operator import add
+
 import google_crc32c
 import msgspec
 import pyarrow as pa
@@ -198,8 +200,10 @@ class LogValidator:
         if size % 8:
             raise CorruptRecord(f"The body has {size} bytes, but Arrow requires a multiple of 8.")
         # Buffers that share their bytes would multiply when a consumer converts or copies the columns.
+        # Arrow ignores the position of a buffer that it does not need, but the codec checks it.
         buffers = memoryview(message.buffers).cast("q")
-        if min(buffers, default=0) < 0 or sum(buffers[1::2]) > size:
+        starts, lengths = buffers[::2], buffers[1::2]
+        if min(buffers, default=0) < 0 or sum(lengths) > size or max(map(add, starts, lengths), default=0) > size:
             raise CorruptRecord("The buffers of the batch overlap or are outside its body.")
         if message.codec != "none":
             size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
