@@ -130,7 +130,7 @@ cdef class MessageBuilder:
         for index in range(self.column_count):
             free(self.columns[index].validity.data)
             free(self.columns[index].ends.data)
-            free(self.columns[index].values.data)
+            release_large(&self.columns[index].values)
         free(self.columns)
 
     cdef tuple finish(self, int64_t rows):

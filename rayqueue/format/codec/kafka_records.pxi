@@ -75,7 +75,7 @@ cdef class KafkaBatchReader:
         cdef Input source = Input(data)
         self.builder = MessageBuilder(RECORD_NODES)
         self.records = declare_default_schema(self.builder)
-        reserve(&self.records.values.values, source.span.size)
+        reserve_large(&self.records.values.values, source.span.size)
         self._read(source.span)
         return self._finish(0)
 
@@ -241,12 +241,12 @@ cdef class KafkaBatchWriter:
         self.base_timestamp = self.max_timestamp = NO_TIMESTAMP
 
     def __dealloc__(self):
-        free(self.payload.data)
+        release_large(&self.payload)
         free(self.headers.data)
 
     cdef int write(self, data, entries, int64_t offset) except -1:
         cdef Input messages = Input(data), index = Input(entries)
-        reserve(&self.payload, max(0, min(self.max_bytes, messages.span.size)))
+        reserve_large(&self.payload, max(0, min(self.max_bytes, messages.span.size)))
         # Small columns can have much JSON, so only the limit bounds the work for a typed topic.
         if self.max_bytes < MIN_BYTES_WITHOUT_GIL if self.is_typed else messages.span.size < MIN_BYTES_WITHOUT_GIL:
             return self._write_batches(messages.span, index.span, offset)

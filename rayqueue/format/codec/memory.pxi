@@ -4,6 +4,9 @@
 cdef enum:
     MIN_BYTES_WITHOUT_GIL = 32 * 1024
 
+cdef enum:
+    MAX_SPARE_BYTES = 4 * 1024 * 1024
+
 
 # Bytes that belong to another object. The size of a null is -1.
 cdef struct Span:
@@ -87,6 +90,26 @@ cdef int reserve(Buffer* buffer, int64_t size) except -1 nogil:
     buffer.data = <uint8_t*>data
     buffer.capacity = capacity
     return 0
+
+
+# The C library returns large blocks to the kernel, and touching new pages takes longer than a conversion. So one large
+# buffer is kept for the next call. The GIL protects it.
+cdef Buffer spare = Buffer(NULL, 0, 0)
+
+
+cdef int reserve_large(Buffer* buffer, int64_t size) except -1:
+    """Is `reserve` for an empty buffer that `release_large` frees."""
+    global spare
+    if size >= MIN_BYTES_WITHOUT_GIL:
+        buffer[0], spare = spare, buffer[0]
+    return reserve(buffer, size) if buffer.capacity <= size else 0
+
+
+cdef void release_large(Buffer* buffer) noexcept:
+    global spare
+    if max(spare.capacity, MIN_BYTES_WITHOUT_GIL) < buffer.capacity <= MAX_SPARE_BYTES:
+        buffer[0], spare = spare, Buffer(buffer.data, 0, buffer.capacity)
+    free(buffer.data)
 
 
 cdef inline uint8_t* extend(Buffer* buffer, int64_t size) except NULL nogil:

@@ -59,7 +59,7 @@ from rayqueue.format.ipc import Bytes
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 # For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
-SMALL_BATCH_RECORDS = 64
+SMALL_BATCH_RECORDS = 8
 
 _RECORD_NODES, _RECORD_BUFFERS = 7, 17
 _MAX_INT32 = 2**31 - 1

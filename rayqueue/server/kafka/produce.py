@@ -1,6 +1,6 @@
 """Kafka's Produce API. Each Kafka batch becomes one Arrow batch in the log, with the producer's id, epoch and sequence.
 
-The converted batches go through `ReplicaManager.append` like those of a native producer, including their validation.
+The converted batches go through `ReplicaManager.append` like those of a native producer.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rayqueue.format import codec
 from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
 from rayqueue.format.log_schema import LogSchema
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.framing import Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -30,6 +30,7 @@ from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.replication.replica_manager import AppendOrigin
 
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES
@@ -37,7 +38,7 @@ WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // MAX_ITEMS_PER_BATCH
 # Finding the values that do not fit the schema of a lenient topic can take this many times as long as a conversion.
 RESCUE_WORK_FACTOR = 8
 # The loop converts a request of this size itself, because a thread switch would cost more than the work.
-MAX_INLINE_BYTES = 256 << 10 if codec.NAME == "compiled" else SMALL_FRAME_BYTES
+MAX_INLINE_BYTES = 256 << 10 if codec.NAME == "compiled" else 8 << 10
 
 
 @dataclass(slots=True)
@@ -81,7 +82,7 @@ class ProduceApi:
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             entries = []
             if (converted := self._convert_inline(appends)) is not None:
-                return self._append(request, converted)
+                return self._append(request, converted, AppendOrigin.CONVERTER)
         request.connection.pause_reading()  # The next request must not overtake this one.
         return self._convert_on_pool(request, entries, appends)
 
@@ -124,7 +125,7 @@ class ProduceApi:
             async for topic, key, entry in in_steps(entries):
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
-            appending = self._append(request, converted)
+            appending = self._append(request, converted, AppendOrigin.CLIENT)
         finally:
             request.connection.resume_reading()
         return await appending
@@ -159,7 +160,9 @@ class ProduceApi:
 
     # Appending
 
-    def _append(self, request: KafkaRequest, converted: list[_Converted]) -> asyncio.Future[Message | None]:
+    def _append(
+        self, request: KafkaRequest, converted: list[_Converted], origin: AppendOrigin
+    ) -> asyncio.Future[Message | None]:
         future: asyncio.Future[Message | None] = self._context.loop.create_future()
         if not converted:
             _complete(request, future)
@@ -186,6 +189,7 @@ class ProduceApi:
             request.body["acks"],
             request.body["timeout"],
             partial(self._context.defer, self._context.responses, respond),
+            origin=origin,
             on_written=partial(charges.release, size),
         )
         return future

@@ -35,7 +35,7 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.partition import DelayedProduce
-from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.replication.replica_manager import AppendOrigin, ReplicaManager
 from rayqueue.server.storage.log import Log
 
 Query = TypeVar("Query")
@@ -60,7 +60,7 @@ class ProduceSession:
         self._shared_memory = shared_memory
         self._manager = manager
         self._connection = connection
-        self._is_member = connection.principal is Principal.MEMBER
+        self._origin = AppendOrigin.MEMBER if connection.principal is Principal.MEMBER else AppendOrigin.CLIENT
         self._in_flight: deque[tuple[int, DelayedProduce, float, rpc.ProduceRequest]] = deque()
         self._durations = server.request_durations[rpc.PRODUCE.name]
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
@@ -86,7 +86,7 @@ class ProduceSession:
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
             )
         on_written, size = None, sum(map(len, buffers))
-        if size > MIN_CHARGED_BYTES and not self._is_member:
+        if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
             connection.charges.hold(size)
             on_written = partial(connection.charges.release, size)
         connection.request_started()
@@ -97,7 +97,7 @@ class ProduceSession:
             request.acks,
             request.timeout_ms,
             self._on_complete,
-            internal_topics_allowed=self._is_member,
+            origin=self._origin,
             on_written=on_written,
         )
         self._in_flight.append((correlation_id, delayed, started_s, request))

@@ -8,7 +8,8 @@ name a compression codec in its custom metadata.
 Extension types are opaque here, except that the leader checks tensors against their shapes. Ray's tensor types read
 the memory that the shape describes, regardless of the length of the stored list.
 
-Small untyped batches from rayqueue's codec skip Arrow, because `codec.check_message` recognizes them faster.
+Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
+untyped batches that rayqueue's codec writes. The typed batches that this process has converted itself need no check.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -95,7 +96,13 @@ class LogValidator:
         self._broker_config = broker_config
 
     def validate(
-        self, batch: ProduceBatch, data: ipc.Bytes, config: TopicConfig, now_ms: int, optional_columns: int = 0
+        self,
+        batch: ProduceBatch,
+        data: ipc.Bytes,
+        config: TopicConfig,
+        now_ms: int,
+        optional_columns: int = 0,
+        is_own: bool = False,
     ) -> ValidatedBatch:
         """Checks a batch against the request that describes it and against the topic.
 
@@ -105,6 +112,7 @@ class LogValidator:
             config: The topic's settings.
             now_ms: The wall clock, in milliseconds since the epoch.
             optional_columns: The bits of the optional columns that the result should have even if the batch does not.
+            is_own: Whether this process has just written the batch with `conversion.from_kafka_quickly`.
 
         Raises:
             UnknownSchemaVersion: This replica has not learned of the batch's schema version yet.
@@ -124,12 +132,18 @@ class LogValidator:
 
         size = len(body)
         layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS if self._typed else 0)
-        max_size = min(codec.SMALL_BATCH_BYTES, config.max_message_bytes, self._broker_config.socket_request_max_bytes)
-        is_small = size <= max_size and not (self._typed or batch.schema_version)
-        if is_small and (summary := codec.check_message(view)) is not None:
+        target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
+        summary = None
+        if size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes:
+            if self._typed:
+                if is_own and layout == target:
+                    summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
+            elif codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES and layout == target:
+                summary = codec.check_message(view)
+        if summary is not None:
             rows, null_keys, low, high = summary
             template, compression = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :]), "none"
-            if batch.attributes:
+            if batch.attributes != layout.attributes:
                 raise _attributes_error(batch, compression)
         else:
             message = ipc.split_message(pa.py_buffer(view))
@@ -170,7 +184,6 @@ class LogValidator:
                 "The batch has rescued records, which do not fit the schema. Remove them, or set the topic's "
                 "schema.validation to lenient."
             )
-        target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
         return validated if target == layout else self._convert(validated, records, compression, target)
 
     def _convert(

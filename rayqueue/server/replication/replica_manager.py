@@ -7,6 +7,7 @@ them.
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 import os
 import random
@@ -81,6 +82,20 @@ _LOG_NAME = re.compile(
 
 # A batch with its message, and with the optional columns that it should get.
 _DeferredValidation = tuple[Partition, PendingBatch, Buffer, int]
+
+
+class AppendOrigin(enum.Enum):
+    """The writer of a batch, which determines what the leader checks.
+
+    Attributes:
+        CLIENT: A producer. Its batches are hostile input.
+        CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_quickly`.
+        MEMBER: Another process of the cluster, which may write to internal topics.
+    """
+
+    CLIENT = enum.auto()
+    CONVERTER = enum.auto()
+    MEMBER = enum.auto()
 
 
 def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
@@ -191,7 +206,7 @@ class ReplicaManager:
         timeout_ms: int,
         on_complete: Callable[[], None],
         *,
-        internal_topics_allowed: bool = False,
+        origin: AppendOrigin = AppendOrigin.CLIENT,
         on_written: Callable[[], None] | None = None,
     ) -> DelayedProduce:
         """Validates batches and queues them for their logs. The batches of one connection keep their order.
@@ -203,7 +218,7 @@ class ReplicaManager:
             acks: 0 or 1 to wait for the leader, or -1 to wait for all in-sync replicas.
             timeout_ms: The time after which a batch that is not yet acknowledged fails with `RequestTimeout`.
             on_complete: Called when every batch has a result. This can happen before `append` returns.
-            internal_topics_allowed: Whether the caller is a member of the cluster.
+            origin: The writer of the batches.
             on_written: Called when `data` is no longer needed, which does not depend on followers.
 
         Returns:
@@ -212,7 +227,7 @@ class ReplicaManager:
         context = self.context
         deadline_s = context.loop.time() + timeout_ms / 1000
         request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
-        steps = self._queue_batches(request, batches, data, internal_topics_allowed, on_written)
+        steps = self._queue_batches(request, batches, data, origin, on_written)
         if len(batches) <= BATCHES_PER_STEP:
             next(steps, None)
         else:
@@ -225,7 +240,7 @@ class ReplicaManager:
         request: DelayedProduce,
         batches: Sequence[ProduceBatch],
         data: Sequence[Buffer],
-        internal_topics_allowed: bool,
+        origin: AppendOrigin,
         on_written: Callable[[], None] | None,
     ) -> Iterator[None]:
         """Passes the batches to their partitions, and yields between steps of `BATCHES_PER_STEP` batches."""
@@ -239,7 +254,7 @@ class ReplicaManager:
             try:
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
-                if partition.topic.name in INTERNAL_TOPICS and not internal_topics_allowed:
+                if partition.topic.name in INTERNAL_TOPICS and origin is not AppendOrigin.MEMBER:
                     raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
                 pending = PendingBatch(request, index, batch, None)
                 inline_bytes += len(data[index])
@@ -252,7 +267,7 @@ class ReplicaManager:
                     deferred.append((partition, pending, data[index], columns))
                 else:
                     pending.validated = partition.topic.validator.validate(
-                        batch, data[index], partition.config, wall_ms, columns
+                        batch, data[index], partition.config, wall_ms, columns, origin is AppendOrigin.CONVERTER
                     )
                     context.defer(context.writes, partition.write_pending)
                 partition.pending.append(pending)
