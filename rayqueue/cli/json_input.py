@@ -10,7 +10,7 @@ from typing import IO, Any
 import msgspec
 
 from rayqueue.cli import output
-from rayqueue.client.values.json_records import InputRecord
+from rayqueue.client.values.input_records import InputRecord
 from rayqueue.errors import SerializationError
 
 # Only this much input is used to infer a schema.

@@ -21,7 +21,7 @@ from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, Seria
 
 if TYPE_CHECKING:
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
-    from rayqueue.client.values.json_records import InputRecord
+    from rayqueue.client.values.input_records import InputRecord
     from rayqueue.format.log_schema import LogSchema
     from rayqueue.producer import Producer
 
@@ -293,7 +293,7 @@ class LineParser:
             SerializationError: A line lacks the key separator, or is not a valid record.
         """
         from rayqueue.cli.json_input import is_record, parse_record
-        from rayqueue.client.values.json_records import InputRecord
+        from rayqueue.client.values.input_records import InputRecord
 
         schema, separator = self.schema, self._separator
         columns = {*schema.declared, *schema.root.former_names}
@@ -328,7 +328,7 @@ def _send_tables(
     producer: Producer, topic: str, stream: IO[bytes], parser: LineParser, latest_schema: Callable[[], LogSchema]
 ) -> Iterator[BatchFuture]:
     """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it."""
-    from rayqueue.client.values.json_records import RecordConverter
+    from rayqueue.client.values.input_records import RecordConverter
     from rayqueue.format.json_columns import InvalidJson
 
     converter = RecordConverter(parser.schema)

@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from aiohttp import web
 
 from rayqueue import aio
-from rayqueue.client.values.json_records import InputRecord, RecordConverter
+from rayqueue.client.values.input_records import InputRecord, RecordConverter
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events

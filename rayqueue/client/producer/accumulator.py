@@ -83,8 +83,6 @@ ALL_ROWS = -1
 MAX_TOPIC_BATCH_BYTES = 4 << 20
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024
-# Above this number of records, NumPy hashes keys faster than Python does.
-MAX_KEYS_HASHED_IN_PYTHON = 64
 
 _validator_of, _is_tombstone = attrgetter("validator"), attrgetter("is_tombstone")
 
@@ -374,11 +372,9 @@ class TopicBatch:
         topic_id, partition_count = topic.info.topic_id, topic.partition_count
         # The codec encodes a few records of the default schema much faster than Arrow does.
         small_size = min(config.batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
-        has_keys = type(source) is list and partition_count > 1 and source[KEY] is not None
-        small_count = MAX_KEYS_HASHED_IN_PYTHON if has_keys else SMALL_BATCH_RECORDS
         if type(source) is not list:
             slices = self._slice_table(source, self.destination, config.max_request_size)
-        elif self.size > small_size or self.count > small_count:
+        elif self.size > small_size or self.count > SMALL_BATCH_RECORDS:
             slices = self._slice_table(*self._records_to_table(), config.batch_size)
         elif partition_count == 1 and self.options is None:
             slices = [BatchSlice(self, 0, range(self.count), source, self.size, small_size)]

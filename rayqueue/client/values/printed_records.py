@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from rayqueue.client.values.decoding import column_to_storage
-from rayqueue.client.values.json_records import key_column_values
+from rayqueue.client.values.input_records import key_column_values
 from rayqueue.client.values.record_layout import KEY, USER_COLUMNS, key_column_of
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import JsonRows, bytes_to_json, encode_json

@@ -35,7 +35,7 @@ cdef extern from "portable.h" nogil:
 
 
 # For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
-SMALL_BATCH_RECORDS = 2048
+SMALL_BATCH_RECORDS = 256
 
 include "memory.pxi"
 include "utf8.pxi"

@@ -7,6 +7,8 @@
   producer therefore choose the same partition. See `log_schema.key_bytes`.
 * With `schema.validation=lenient`, a record that does not fit is *rescued*. The fields that fit become columns, and the
   value's bytes and the reason are stored with them. A consumer receives those bytes, which are never parsed again.
+
+This module defines the conversion. The extension in `format.codec` has the same result for the records that it accepts.
 """
 
 from __future__ import annotations
@@ -128,7 +130,8 @@ class JsonCodec:
             if find_first and self._schema.key_column and error.index:  # An earlier record may have the wrong key.
                 self._read_strictly(keys[: error.index], values[: error.index], find_first)
             raise InvalidJsonRecord(str(error), error.index) from None
-        for row, expected in self._keys_that_differ(keys, columns).items():
+        if other_keys := self._keys_that_differ(keys, columns):
+            row, expected = min(other_keys.items())
             raise InvalidJsonRecord(
                 f"Field {self._schema.key_column!r}: {_OTHER_KEY}. The key is {keys[row]!r:.60}, but the field "
                 f"requires {expected!r:.60}.",

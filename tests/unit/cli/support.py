@@ -6,7 +6,7 @@ import pyarrow as pa
 
 from rayqueue.cli.formatting import Formatter
 from rayqueue.cli.produce import LineParser
-from rayqueue.client.values.json_records import RecordConverter
+from rayqueue.client.values.input_records import RecordConverter
 from rayqueue.client.values.printed_records import table_records
 from rayqueue.client.values.record_layout import record_schema
 from rayqueue.format.log_schema import LogSchema, MetadataColumns
