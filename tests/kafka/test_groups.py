@@ -213,11 +213,16 @@ def test_kafka_python_consumers_share_a_group(env):
 
             wait_until(has_read_its_share, TIMEOUT, "one partition for each member")
             consumer.commit()
-            share = consumer.assignment()
-            both_committed.wait(TIMEOUT)
-            return share
+            shares[threading.get_ident()] = consumer.assignment()
 
-    both_committed = threading.Barrier(2)
+            def both_have_committed():
+                consumer.poll(500)  # The other member cannot finish a rebalance unless this one takes part.
+                return len(shares) == 2
+
+            wait_until(both_have_committed, TIMEOUT, "the commit of the other member")
+            return shares[threading.get_ident()]
+
+    shares = {}
     with ThreadPoolExecutor(2) as pool:
         first, second = [future.result() for future in [pool.submit(consume) for _ in range(2)]]
     assert first != second and committed(env, group) == {0: 1, 1: 1}
