@@ -29,7 +29,7 @@ SETTINGS = {
 ROWS = 100
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_datasets_work_through_ray_client(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as unused:

@@ -20,6 +20,7 @@ SMALL = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.
 cli = Cli("auto")
 
 
+@pytest.mark.soak
 def test_cluster_moves_completely_to_a_new_broker(tmp_path):
     with rayqueue.start(data_dir=tmp_path, config=SMALL) as cluster, closing(Env(cluster)) as env:
         topic = env.topic(4)

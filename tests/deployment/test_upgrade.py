@@ -112,7 +112,7 @@ def pids(cluster: Cluster) -> dict[str, int]:
     return {process.name: process.pid for process in wait_until_healthy(cluster).processes}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_upgrade_under_load_goes_back_and_forward_and_loses_nothing(new, data_dir):
     rayqueue.start(NAME, 3, data_dir, SMALL)
     with under_load():
@@ -177,7 +177,7 @@ def test_cluster_from_a_wheel_is_upgraded_by_a_job_with_the_next_wheel(new, data
         assert "py_modules_files" in path and not has_secret
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place(new, data_dir, tmp_path):
     installed = Build(tmp_path / "installed", "998.0.0")
     installed.command("start", "--name", NAME, "--data-dir", data_dir)
