@@ -10,6 +10,7 @@
 #   make compat          Run Kafka's tools and outside client suites (requires Java, Maven, Go and Node.js)
 #   make coverage        Measure the test coverage of the state machines
 #   make soak            Run long randomized, crash and simulation tests
+#   make fuzz            Fuzz the extension under AddressSanitizer (requires Linux and clang, part of soak)
 #   make overload        Flood a cluster on Ray with the largest requests of every API (part of soak)
 #   make chaos           Inject random faults into a cluster on Ray
 #   make chaos-check     Run fixed chaos seeds and a planted bug
@@ -20,9 +21,10 @@
 #   make types           Check the types
 #   make wheel           Build the wheel and the sdist in dist/
 #   make clean           Delete build output
-#   make distclean       Delete build output and .venv
+#   make distclean       Delete build output, the extension and .venv
 #
 # PYTHON=python3.12 selects the interpreter, and VENV=dir the environment. ARGS="..." is passed to the program.
+# RAYQUEUE_CODEC=plain runs without the extension and builds a pure wheel. RAYQUEUE_CODEC=compiled requires the extension.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -38,10 +40,11 @@ BIN := $(VENV)/bin
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
+FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
-.PHONY: overload bench bench-multihost lint format types wheel clean distclean
+.PHONY: fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -55,26 +58,34 @@ $(BIN)/python:
 	@echo "Creating the virtual environment $(VENV)"
 	$(PYTHON) -m venv $(VENV)
 
-# The installation also builds the optional extension, if there is a C++ compiler.
+# The installation also builds the optional extension, if there is a C++ compiler. It ignores RAYQUEUE_CODEC=plain,
+# because later commands use the same installation.
+INSTALL := RAYQUEUE_CODEC=$(filter compiled,$(RAYQUEUE_CODEC)) \
+  $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
 EXTENSION_SOURCES := $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
 $(DEV): pyproject.toml setup.py $(EXTENSION_SOURCES) | $(BIN)/python
 	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[demo,dev,serve]'
+	$(INSTALL) '.[demo,dev,serve]'
 	@touch $@
 
 $(BENCH): $(DEV)
 	@echo "Installing the benchmark dependencies"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
+	$(INSTALL) '.[bench]'
 	@touch $@
 
 $(DOCS): $(DEV)
 	@echo "Installing the documentation tools"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	$(INSTALL) '.[docs]'
+	@touch $@
+
+$(FUZZ): $(DEV)
+	@echo "Installing the fuzzer"
+	$(INSTALL) '.[fuzz]'
 	@touch $@
 
 $(TUTORIAL): $(DEV)
 	@echo "Installing the dependencies of the tutorial"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[tutorial]'
+	$(INSTALL) '.[tutorial]'
 	@touch $@
 
 docs: $(DOCS)
@@ -125,14 +136,21 @@ coverage: $(DEV)
 	  tests/scenarios tests/simulation tests/wire $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 
-# Runs every test except the chaos and compatibility suites, then SEEDS simulations starting at SEED. RAYQUEUE_SOAK multiplies the number
-# of examples in randomized tests. A failed simulation prints the command that reproduces it.
+# Runs every test except the chaos and compatibility suites, then SEEDS simulations starting at SEED, and then the
+# fuzzer. RAYQUEUE_SOAK multiplies the number of examples in randomized tests. A failed simulation prints the command
+# that reproduces it.
 SEED ?= 1
 SEEDS ?= 5000
 soak: $(TUTORIAL)
 	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "not compat" --ignore tests/chaos $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
+	$(if $(ARGS),,$(MAKE) --no-print-directory fuzz)
+
+# Runs for MINUTES. ARGS=FILE reproduces the finding that a run has saved in that file.
+MINUTES ?= 10
+fuzz: $(FUZZ)
+	$(BIN)/python -m tests.fuzz --minutes $(MINUTES) $(ARGS)
 
 # RAYQUEUE_SOAK multiplies the number of connections, up to 300. ARGS="-k Metadata" selects APIs.
 overload: $(DEV)
@@ -140,7 +158,6 @@ overload: $(DEV)
 
 # Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk
 # that fills up. chaos-check runs fixed seeds and checks that the suite finds a planted bug.
-MINUTES ?= 10
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 
@@ -182,4 +199,4 @@ clean:
 	find . -name .venv -prune -o \( -name __pycache__ -o -name '*.egg-info' \) -type d -prune -exec rm -rf {} +
 
 distclean: clean
-	rm -rf $(VENV)
+	rm -rf $(VENV) rayqueue/format/codec/_compiled.{cpp,*.so}

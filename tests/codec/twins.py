@@ -137,8 +137,10 @@ def check_json_parser(schema: LogSchema, payload: bytes, count: int, config: Top
     rows = pa.ipc.read_record_batch(converted.message, expected.schema)
     rows.validate(full=True)
     schema.check_rows(rows)
+    if rows.serialize() == expected.serialize():
+        return rows
     # Arrow considers NaN different from itself and 0.0 equal to -0.0, but their JSON shows them exactly.
-    assert rows.equals(expected) or b"NaN" in payload
+    assert rows.equals(expected) or b"NaN" in bytes(payload)
     assert _outcome(plain_records, rows, schema, schema) == _outcome(plain_records, expected, schema, schema)
     return rows
 
@@ -152,10 +154,15 @@ def plain_records(rows: pa.RecordBatch, stored: LogSchema, current: LogSchema) -
     return pa.concat_batches(parts)
 
 
-def check_json_writer(rows: pa.RecordBatch, stored: LogSchema, current: LogSchema) -> int:
-    """Checks that the extension writes valid rows as `JsonCodec` does. Returns the number of written rows."""
+def check_json_writer(
+    rows: pa.RecordBatch, stored: LogSchema, current: LogSchema, batch: tuple[ipc.Bytes, bytes] | None = None
+) -> int:
+    """Checks that the extension writes valid rows as `JsonCodec` does. Returns the number of written rows.
+
+    `batch` is the message and the index entry of the rows. By default, pyarrow writes the message.
+    """
     converter = converter_of(stored, current)
-    data, entries = store_rows(rows, stored.attributes_of(rows), stored.version)
+    data, entries = batch or store_rows(rows, stored.attributes_of(rows), stored.version)
     run: KafkaRun | None = converter and converter.to_kafka(data, entries, 0, NO_LIMIT)
     if run is None or not run.count:
         return 0

@@ -28,6 +28,8 @@ cdef extern from "portable.h" nogil:
     ctypedef unsigned long long uint128 "unsigned __int128"
     ctypedef long long int128 "__int128"
     const uint8_t* NO_BYTES
+    void mark_unused "ASAN_POISON_MEMORY_REGION"(const uint8_t* start, size_t size)
+    void mark_used "ASAN_UNPOISON_MEMORY_REGION"(const uint8_t* start, size_t size)
     uint32_t crc32c_extend(uint32_t crc, const uint8_t* data, size_t size)
     bint parse_double(const uint8_t* start, const uint8_t* end, double* result)
     int format_double(char* text, double value)

@@ -89,6 +89,7 @@ cdef int reserve(Buffer* buffer, int64_t size) except -1 nogil:
         fail_out_of_memory()
     buffer.data = <uint8_t*>data
     buffer.capacity = capacity
+    mark_unused(buffer.data + buffer.size, capacity - buffer.size)
     return 0
 
 
@@ -109,6 +110,7 @@ cdef void release_large(Buffer* buffer) noexcept:
     global spare
     if max(spare.capacity, MIN_BYTES_WITHOUT_GIL) < buffer.capacity <= MAX_SPARE_BYTES:
         buffer[0], spare = spare, Buffer(buffer.data, 0, buffer.capacity)
+        mark_unused(spare.data, spare.capacity)
     free(buffer.data)
 
 
@@ -116,6 +118,7 @@ cdef inline uint8_t* extend(Buffer* buffer, int64_t size) except NULL nogil:
     """Adds `size` bytes to a buffer, and returns their address. The caller must fill them."""
     if buffer.capacity - buffer.size <= size:
         reserve(buffer, size)
+    mark_used(buffer.data + buffer.size, size)
     buffer.size += size
     return buffer.data + buffer.size - size
 

@@ -14,6 +14,17 @@
 // The address of an empty range. The functions of the C library do not accept NULL for it.
 static const uint8_t* const NO_BYTES = (const uint8_t*)"";
 
+// AddressSanitizer treats the unused capacity of a buffer as out of bounds. In other builds, these macros do nothing.
+#if defined(__has_feature)
+#if __has_feature(address_sanitizer)
+#include <sanitizer/asan_interface.h>
+#endif
+#endif
+#ifndef ASAN_POISON_MEMORY_REGION
+#define ASAN_POISON_MEMORY_REGION(start, size) ((void)0)
+#define ASAN_UNPOISON_MEMORY_REGION(start, size) ((void)0)
+#endif
+
 // CRC32C
 
 struct Crc32cTable {

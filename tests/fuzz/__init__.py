@@ -1,0 +1,1 @@
+"""A coverage-guided differential fuzzer for the codec. `make fuzz` runs it."""

@@ -1,0 +1,39 @@
+"""The process in which libFuzzer calls the targets. `tests.fuzz` starts it with AddressSanitizer preloaded.
+
+The arguments are the path of the instrumented extension, the directory for the seeds, and libFuzzer's arguments.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.machinery
+import importlib.util
+import sys
+from pathlib import Path
+
+import atheris
+
+
+class InstrumentedExtensionFinder:
+    """Makes the import system load the instrumented extension instead of the installed one."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
+        is_extension = name == "rayqueue.format.codec._compiled"
+        return importlib.util.spec_from_file_location(name, self._path) if is_extension else None
+
+
+def main() -> None:
+    program, extension, seed_directory, *arguments = sys.argv
+    sys.meta_path.insert(0, InstrumentedExtensionFinder(extension))
+    targets = importlib.import_module("tests.fuzz.targets")
+    for number, seed in enumerate(targets.seeds()):
+        Path(seed_directory, f"seed-{number}").write_bytes(seed)
+    atheris.Setup([program, *arguments], targets.run_input)
+    atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    main()

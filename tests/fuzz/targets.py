@@ -1,0 +1,371 @@
+"""The functions that the fuzzer calls, and their first inputs.
+
+The first byte of an input selects a target. The target repairs the checksums and the lengths that would reject nearly
+every mutation, and passes the result to the checks in `tests.codec.twins`. Any exception is a finding.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import google_crc32c
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRecord, InvalidRecord, RayQueueError, RecordTooLarge
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import (
+    ENTRY_SIZE,
+    LAYOUT_ATTRIBUTES,
+    LOG_APPEND_TIME,
+    SPARSE_BATCH,
+    pack_entry,
+    parse_entries,
+)
+from rayqueue.format.batches import encode_batch, with_offsets
+from rayqueue.format.codec import plain
+from rayqueue.format.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
+from rayqueue.format.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
+from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.protocol.kafka import records
+from rayqueue.protocol.kafka.json_records import JsonCodec
+from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.server.replication.log_validator import LogValidator
+from tests.codec import twins
+from tests.codec.json_samples import SAMPLES
+from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
+from tests.schemas import typed_definition, typed_history
+
+_MAX_BYTES = 1 << 16
+_BROKER = BrokerConfig.parse({})
+_STRICT = TopicConfig.parse({})
+_COMPACTED = TopicConfig.parse({"cleanup.policy": "compact"})
+_PERMISSIVE = TopicConfig.parse({"schema.validation": "lenient", "message.timestamp.type": "LogAppendTime"})
+_RECORDS = (
+    [b"k", None, b"key"],
+    [b"first", b"", None],
+    [[("é", b"1"), ("b", None)], None, [("c", b"")]],
+    [1, 2, 3],
+)
+
+
+def _exact(data: bytes) -> memoryview:
+    """Returns a copy that ends with its allocation. A `bytes` object has one more byte, which would hide an overrun."""
+    return memoryview(np.frombuffer(data, np.uint8).copy())
+
+
+def _split(layout: str, data: bytes) -> tuple:
+    """Returns the numbers at the start of an input, followed by its remaining bytes."""
+    size = struct.calcsize(layout)
+    return *struct.unpack(layout, data[:size].ljust(size, b"\0")), data[size:]
+
+
+# Topics
+
+
+class Topic(NamedTuple):
+    """A topic whose batches have version 1 of its schema, with valid keys and JSON values for that version."""
+
+    history: SchemaHistory
+    samples: list[tuple[bytes | None, bytes | None]]
+
+    @property
+    def first(self) -> LogSchema:
+        return self.history.version(1)
+
+
+def _topic_for_type(kind: pa.DataType, texts: list[bytes]) -> Topic:
+    values = [b'{"x":%s}' % text for text in texts]
+    values += [b'{"inner": {"x":%s}, "items":[%s,null]}' % (texts[0], texts[-1]), b'{"x":null,"items":[]}', None]
+    history = typed_history({"x": kind, "items": pa.list_(kind), "inner": pa.struct({"x": kind})})
+    return Topic(history, [(b"k" if number % 2 else None, value) for number, value in enumerate(values)])
+
+
+def _topic_with_key_column(kind: pa.DataType, text: bytes, key: bytes) -> Topic:
+    history = typed_history([pa.field("n", pa.int8(), nullable=False), ("id", kind)], "id")
+    value = b'{"n":1,"id":%s}' % text
+    return Topic(history, [(key, value), (None, value), (key, None), (None, b'{"n":2}')])
+
+
+def _evolved_topic() -> Topic:
+    def field(name: str, kind: pa.DataType) -> bytes:
+        return serialize_schema(pa.schema({name: kind}))
+
+    stop = pa.struct({"city": pa.string(), "zip": pa.int32()})
+    columns = {"km": pa.float32(), "n": pa.uint8(), "note": pa.string(), "stops": pa.map_(pa.string(), stop)}
+    definition = typed_definition({**columns, "legs": pa.list_(stop)})
+    ids = {one.path: one.id for one in LogSchema(definition).root.walk()}
+    changes = [
+        WidenField(ids["km"], field("km", pa.float64())),
+        WidenField(ids["n"], field("n", pa.int64())),
+        RenameField(ids["km"], "distance"),
+        DropField(ids["note"]),
+        RenameField(ids["stops.city"], "town"),
+        DropField(ids["stops.zip"]),
+        DropField(ids["legs.city"]),
+        AddField(ROOT_ID, field("tip", pa.list_(pa.float32(), 3))),
+    ]
+    values = [
+        b'{"km":0.1,"n":200,"note":"n","stops":{"a":{"city":"Oslo","zip":1}},"legs":[{"city":"A"},{"zip":2}]}',
+        b'{"distance":1,"stops":{"a":{"town":"Oslo"},"b":null},"tip":[1,2,3]}',
+        None,
+    ]
+    return Topic(SchemaHistory(definition.with_update(SchemaUpdate(changes, "", 0))), [(None, one) for one in values])
+
+
+_NESTED_SAMPLES = [
+    (pa.list_(pa.struct({"a": pa.list_(pa.string(), 2), "b": pa.bool_()}), 2), [b'[{"a":["x",null],"b":true},null]']),
+    (pa.map_(pa.string(), pa.map_(pa.string(), pa.json_())), [b'{"a":{"a":{"a":1},"b":[]},"b":{}}']),
+    (pa.list_(pa.field("item", pa.int8(), nullable=False), 2), [b"[1,2]"]),
+    (pa.list_(pa.null(), 2), [b"[null,null]"]),
+    (pa.decimal32(9, 3), [b"-123456.789"]),
+    (pa.time32("ms"), [b'"12:00:00.5"']),
+    (pa.duration("ns"), [b'"PT0.000000001S"']),
+]
+TOPICS = [
+    *(_topic_for_type(kind, texts) for kind, texts in SAMPLES + _NESTED_SAMPLES),
+    _topic_with_key_column(pa.string(), b'"\\u00e9"', "é".encode()),
+    _topic_with_key_column(pa.large_binary(), b'"ab"', b"ab"),
+    _topic_with_key_column(pa.binary(2), b'"ab"', b"ab"),
+    _topic_with_key_column(pa.uuid(), b'"00000000-0000-0000-0000-000000000000"', bytes(16)),
+    _topic_with_key_column(pa.int16(), b"-2", struct.pack(">q", -2)),
+    _topic_with_key_column(pa.uint32(), b"7", struct.pack(">q", 7)),
+    _topic_with_key_column(pa.uint64(), b"18446744073709551615", b"\xff" * 8),
+    _evolved_topic(),
+]
+
+
+# Kafka's batches
+
+
+def fuzz_kafka_batch(data: bytes) -> None:
+    """Converts a producer's batch for an untyped and for a typed topic."""
+    topic, uses_append_time, attributes, base_timestamp, count, payload = _split(">B?Bqi", data)
+    checked = struct.pack(">hIqqqhii", attributes, (count - 1) % 2**32, base_timestamp, 0, -1, -1, -1, count) + payload
+    prefix = struct.pack(">qiibI", 0, len(checked) + 9, -1, records.MAGIC, google_crc32c.value(checked))
+    try:
+        uncompressed = _exact(bytes(records.decompress(records.read_batch(memoryview(prefix + checked)), _MAX_BYTES)))
+    except (CorruptRecord, InvalidRecord, RecordTooLarge):
+        return
+    twins.check_kafka_records(uncompressed, count, base_timestamp, uses_append_time)
+    twins.check_json_parser(TOPICS[topic % len(TOPICS)].first, uncompressed, count, _STRICT)
+
+
+def _kafka_batch_seeds() -> Iterator[bytes]:
+    keys, values, headers, _ = _RECORDS
+    for payload in kafka_payload(keys, values, headers), kafka_payload(keys, [b'{"x":true}', b"{}", None], headers):
+        for number, codec in enumerate(records.CODECS):
+            compressed = pa.compress(payload, codec, asbytes=True) if number else payload
+            yield struct.pack(">B?Bqi", 1, False, number, 1000, len(keys)) + compressed
+    # For this much input, the extension releases the GIL and reuses a buffer.
+    large = pa.compress(kafka_payload(keys, [b" " * 40_000 + b"{}", b"{}", None], headers), "lz4", asbytes=True)
+    yield struct.pack(">B?Bqi", 1, False, records.CODECS.index("lz4"), 1000, len(keys)) + large
+
+
+# Record messages and stored batches
+
+
+def fuzz_record_message(data: bytes) -> None:
+    """Reads a message whose metadata can be anything."""
+    twins.check_record_message(_exact(data))
+
+
+def _record_message_seeds() -> Iterator[bytes]:
+    yield plain.write_message(*_RECORDS)[0]
+    yield plain.write_message(None, [b"v"] * 8 + [None], None, range(9))[0]
+
+
+def fuzz_stored_batches(data: bytes) -> None:
+    """Reads consecutive batches of an untyped topic, with and without valid checksums."""
+    count, offset, max_bytes, rest = _split("<Bqh", data)
+    size = min(count % 4, len(rest) // ENTRY_SIZE) * ENTRY_SIZE
+    entries, messages = rest[:size], rest[size:]
+    twins.check_twins("count_intact_batches", _exact(messages), entries)
+    messages, entries = _repair_checksums(bytearray(messages), entries)
+    twins.check_stored_batches(_exact(messages), entries, offset, max_bytes)
+
+
+def _repair_checksums(messages: bytearray, entries: bytes) -> tuple[bytes, bytes]:
+    parsed, repaired = parse_entries(entries), b""
+    for entry in parsed:
+        header, start = entry.header(), entry.position - parsed[0].position
+        if 0 <= start <= len(messages) - ipc.CRC_END:
+            digits, body_at = slice(start + ipc.CRC_AT, start + ipc.CRC_END), start + entry.header_length
+            messages[digits] = b"00000000"
+            header.crc = google_crc32c.value(bytes(messages[body_at : start + entry.length] + messages[start:body_at]))
+            messages[digits] = b"%08x" % header.crc
+        repaired += pack_entry(header, entry.position, entry.length, entry.header_length)
+    return bytes(messages), repaired
+
+
+def _stored_batch_seeds() -> Iterator[bytes]:
+    message = encode_batch(pa.record_batch(list(_RECORDS), schema=DEFAULT_SCHEMA))
+    for batches in (
+        [(message, header_of(0, 3)), (message, header_of(3, 3))],
+        [(message, header_of(0, 3, LOG_APPEND_TIME)), (message, header_of(2**31, 3, LOG_APPEND_TIME))],
+        [(with_offsets(message, np.array([0, 2, 5])), header_of(0, 9, SPARSE_BATCH))],
+    ):
+        messages, entries = twins.store(*batches)
+        yield struct.pack("<Bqh", len(batches), 1, 1000) + entries + messages
+
+
+# JSON values
+
+# UTF-8 never contains these bytes.
+_RECORD_SEPARATOR, _KEY_SEPARATOR = b"\xfe", b"\xfd"
+
+
+def fuzz_json_values(data: bytes) -> None:
+    """Parses valid Kafka records with any keys and values, and writes the rows as JSON again."""
+    number, is_compacted, text = _split("BB", data)
+    topic = TOPICS[number % len(TOPICS)]
+    parts = [record.rpartition(_KEY_SEPARATOR) for record in text.split(_RECORD_SEPARATOR, 20)]
+    payload = _exact(b"".join(_record(key if has_key else None, value or None) for key, has_key, value in parts))
+    current = topic.history.current
+    for schema in dict.fromkeys((topic.first, current)):
+        rows = twins.check_json_parser(schema, payload, len(parts), _COMPACTED if is_compacted == 1 else _STRICT)
+        if rows is not None:
+            twins.check_json_writer(rows, schema, current)
+
+
+def _record(key: bytes | None, value: bytes | None) -> bytes:
+    """Returns a record without headers in Kafka's encoding. It is much faster than `kafka_payload`."""
+    return plain._nullable_bytes(b"\0\0\0" + plain._nullable_bytes(key) + plain._nullable_bytes(value) + b"\0")
+
+
+def _json_value_seeds() -> Iterator[bytes]:
+    for number, topic in enumerate(TOPICS):
+        texts = [(b"" if key is None else key + _KEY_SEPARATOR) + (value or b"") for key, value in topic.samples]
+        for text in *texts, _RECORD_SEPARATOR.join(texts):
+            yield bytes([number, 0]) + text
+
+
+# The messages of native producers
+
+_MESSAGE_PREFIX = "<BHbhh"  # The topic, the attributes, the first offset and the limit of a fetch, and the rows.
+
+
+def fuzz_produced_message(data: bytes) -> bool:
+    """Converts any columns for a Kafka consumer. Returns whether the leader accepts them.
+
+    The conversion must be correct for accepted columns. For others, it must only stay within their memory.
+    """
+    number, attributes, offset, max_bytes, rows, rest = _split(_MESSAGE_PREFIX, data)
+    history = TOPICS[number].history if number < len(TOPICS) else SchemaHistory()
+    stored = history.version(min(1, history.latest))
+    attributes &= LAYOUT_ATTRIBUTES if stored.typed else SPARSE_BATCH
+    node_count, buffer_count = stored.count_nodes_and_buffers(attributes)
+    # The input has 16 bits for each number in the metadata, so that most mutations are near the size of the body.
+    *numbers, body = _split(f"<{2 * (node_count + buffer_count)}h", rest)
+    described = struct.pack(f"<{len(numbers)}q", *map(_widen, numbers))
+    nodes, buffers = described[: 16 * node_count], described[16 * node_count :]
+    message = ipc.IpcMessage(_widen(rows), nodes, buffers, "none", b"", pa.py_buffer(body + bytes(-len(body) % 8)))
+    messages, entries = twins.store((message, header_of(0, max(1, rows), attributes, version=stored.version)))
+
+    if stored.typed and (converter := twins.converter_of(stored, history.current)):
+        with contextlib.suppress(CorruptRecord):
+            converter.to_kafka(_exact(messages), entries, offset, max_bytes)
+    elif not stored.typed:
+        twins.check_stored_batches(_exact(messages), entries, offset, max_bytes)
+    if not _leader_accepts(history, stored, attributes, message):
+        return False
+    batch = pa.ipc.read_record_batch(messages, stored.stored(attributes))
+    if stored.typed:
+        twins.check_json_writer(batch, stored, history.current, (_exact(messages), entries))
+    else:
+        expected = plain.to_kafka(*twins.store_rows(batch), 0, NO_LIMIT)
+        assert twins.check_twins("to_kafka", _exact(messages), entries, 0, NO_LIMIT) == expected
+        assert twins.check_twins("read_message", _exact(messages)).values == batch["value"].to_pylist()
+    return True
+
+
+def _widen(number: int) -> int:
+    """Maps the largest 16-bit numbers to the neighbours of the powers of two up to 2**63, which cause overflows."""
+    exponent, excess = divmod(2**15 - 1 - number, 3)
+    return number if exponent > 63 else min(2**exponent + excess - 1, 2**63 - 1)
+
+
+def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, message: ipc.IpcMessage) -> bool:
+    # The request must declare the timestamps, which precede the optional columns.
+    start, _ = struct.unpack_from("<qq", message.buffers, 16 * (schema.count_nodes_and_buffers(0)[1] - 1))
+    if start < 0 or message.length <= 0 or start + 8 * message.length > message.body.size:
+        return False
+    times = struct.unpack_from(f"<{message.length}q", message.body, start)
+    data = ipc.EMPTY_HEADER.join(ipc.metadata_template(message)) + message.body.to_pybytes()
+    request = ProduceBatch(
+        topic_id=0,
+        partition=0,
+        leader_epoch=-1,
+        producer_id=-1,
+        producer_epoch=-1,
+        base_sequence=-1,
+        record_count=message.length,
+        min_timestamp=min(times),
+        max_timestamp=max(times),
+        attributes=attributes,
+        crc=ipc.wire_crc_of(pa.py_buffer(data)),
+        schema_version=schema.version,
+    )
+    try:
+        LogValidator(history, _BROKER).validate(request, _exact(data), _PERMISSIVE, NOW_MS)
+    except RayQueueError:
+        return False
+    return True
+
+
+def _produced_message_seeds() -> Iterator[bytes]:
+    def seed(number: int, attributes: int, message: ipc.IpcMessage) -> bytes:
+        numbers = np.frombuffer(message.nodes + message.buffers, "<i8").astype("<i2").tobytes()
+        return struct.pack(_MESSAGE_PREFIX, number, attributes, 0, 1000, message.length) + numbers + bytes(message.body)
+
+    untyped = pa.record_batch(list(_RECORDS), schema=UNTYPED_SCHEMA.stored())
+    yield seed(255, 0, encode_batch(untyped))
+    for number, topic in enumerate(TOPICS):
+        # The second batch has every optional column, because one of its values must be rescued.
+        for samples, headers in (topic.samples[:2], None), ([*topic.samples, (b"k", b"?")], [("h", b"1")]):
+            keys, values = zip(*samples, strict=True)
+            columns = [list(keys), list(values), [headers] * len(keys), [NOW_MS] * len(keys)]
+            batch = JsonCodec(topic.first).to_batch(pa.record_batch(columns, schema=DEFAULT_SCHEMA), _PERMISSIVE)
+            attributes, message = topic.first.attributes_of(batch), encode_batch(batch)
+            yield seed(number, attributes, message)
+    yield seed(number, attributes | SPARSE_BATCH, with_offsets(message, np.arange(message.length)))
+
+
+# Key hashing
+
+
+def fuzz_murmur2(data: bytes) -> None:
+    """Hashes one key, and a column of keys with any offsets."""
+    *offsets, keys = _split("<4q", data)
+    twins.check_twins("murmur2", _exact(keys))
+    twins.check_twins("murmur2_column", _exact(keys), _exact(struct.pack("<4q", *offsets)))
+
+
+def _murmur2_seeds() -> Iterator[bytes]:
+    yield struct.pack("<4q", 0, 1, 3, 10) + b"0123456789"
+
+
+TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
+    fuzz_kafka_batch: _kafka_batch_seeds,
+    fuzz_record_message: _record_message_seeds,
+    fuzz_stored_batches: _stored_batch_seeds,
+    fuzz_json_values: _json_value_seeds,
+    fuzz_produced_message: _produced_message_seeds,
+    fuzz_murmur2: _murmur2_seeds,
+}
+
+
+def run_input(data: bytes) -> None:
+    """Passes an input to the target that its first byte selects."""
+    if data and data[0] < len(TARGETS):
+        list(TARGETS)[data[0]](data[1:])
+
+
+def seeds() -> list[bytes]:
+    """Returns valid inputs for all targets."""
+    return [bytes([number]) + seed for number, create in enumerate(TARGETS.values()) for seed in create()]

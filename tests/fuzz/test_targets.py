@@ -1,0 +1,30 @@
+"""Runs the fuzzer's targets without a sanitizer, so that a change of the code cannot break them unnoticed."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.codec.twins import compiled, converter_of
+from tests.fuzz import targets
+
+
+def test_seeds_and_mutated_seeds_have_no_finding(soak):
+    rng = random.Random(0)
+    for seed in targets.seeds():
+        targets.run_input(seed)
+        for _ in range(soak):
+            at = rng.randrange(1, len(seed))
+            targets.run_input(seed[:at] + rng.randbytes(1) + seed[at + 1 :])
+
+
+@pytest.mark.skipif(compiled is None, reason="The extension is not built.")
+def test_extension_converts_every_topic():
+    assert all(converter_of(topic.first, topic.history.current) for topic in targets.TOPICS)
+
+
+def test_leader_accepts_the_seeds_of_native_producers():
+    *produced, sparse = targets.TARGETS[targets.fuzz_produced_message]()
+    assert all(map(targets.fuzz_produced_message, produced))
+    assert not targets.fuzz_produced_message(sparse)
