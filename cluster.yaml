@@ -81,16 +81,17 @@ available_node_types:
         - DeviceName: /dev/sda1
           Ebs: {VolumeSize: 100, VolumeType: gp3}
 
-# The brokers and the clients in your tasks need rayqueue, so the wheel is copied to every node.
+# The brokers and the clients in your tasks need rayqueue, so the sdist is copied to every node.
+# Each node compiles the extension for its own platform.
 file_mounts:
   "~/rayqueue-dist": "dist"
 
 setup_commands:
   - sudo install -d -o ubuntu -g ubuntu /var/lib/rayqueue
-  - sudo apt-get update -qq && sudo apt-get install -qq python3-venv
+  - sudo apt-get update -qq && sudo apt-get install -qq python3-venv python3-dev g++
   - python3 -m venv ~/rayqueue-venv
-  - ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.whl
-  - ~/rayqueue-venv/bin/pip install --quiet ~/rayqueue-dist/*.whl
+  - ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.tar.gz
+  - ~/rayqueue-venv/bin/pip install --quiet ~/rayqueue-dist/*.tar.gz
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
 head_setup_commands:

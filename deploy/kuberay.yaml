@@ -5,8 +5,9 @@
 # 1. Run `make wheel`, and build an image that has the same Ray version as your clients:
 #
 #      FROM rayproject/ray:2.61.0-py311
-#      COPY dist/*.whl /tmp/
-#      RUN pip install --no-cache-dir /tmp/*.whl
+#      RUN sudo apt-get update && sudo apt-get install --yes g++
+#      COPY dist/*.tar.gz /tmp/
+#      RUN RAYQUEUE_CODEC=compiled pip install --no-cache-dir /tmp/*.tar.gz
 #
 # 2. Set the image, the sizes, and the node selector of the GPU workers below. To use local disks, add a
 #    storageClassName to the claims.

@@ -51,7 +51,7 @@ class Build:
         self.directory = directory
         self.version = version
         self._package = directory / "rayqueue"
-        shutil.copytree(Path(rayqueue.__file__).parent, self._package)
+        shutil.copytree(Path(rayqueue.__file__).parent, self._package, ignore=shutil.ignore_patterns("*.cpp"))
         shutil.copytree(Path(rayqueue.actors.__file__).parent, self._package / "actors", dirs_exist_ok=True)
         self.replace("_internal/version.py", r'__version__ = ".*"', f'__version__ = "{version}"')
 
