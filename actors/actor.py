@@ -43,6 +43,7 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
+from rayqueue.format import codec
 from rayqueue.health.disk_probe import CheckRoom, DiskProbe
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server, allocate_lazily
@@ -244,6 +245,7 @@ class Actor(ABC, Generic[Options]):
             rejections=self.server.rejections.rejections(),
             pending_settings=self.pending_settings,
             release=THIS_RELEASE,
+            codec=codec.NAME,
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:

@@ -40,6 +40,7 @@ MIN_OPEN_FILES = 4096
 LOW_DISK_BYTES = 5 << 30
 MIN_DISK_BYTES = 256 << 20
 MIN_SHARED_MEMORY_BYTES = 256 << 20
+_EXTENSION_ADVICE = "install a C++ compiler and Python's headers, install rayqueue again, and unset RAYQUEUE_CODEC"
 
 
 @dataclass(frozen=True)
@@ -114,6 +115,7 @@ def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterato
     yield Check("Python", OK, f"{platform.python_version()} on {platform.system()} {platform.machine()}")
     yield _check_packages()
     yield _check_checksums()
+    yield _check_local_codec()
     yield _check_open_files()
     yield _check_shared_memory(Path("/dev/shm"))
 
@@ -223,9 +225,21 @@ def _check_health(status: ClusterStatus) -> Iterator[Check]:
         if not findings:
             yield Check(subject, OK, passed[subject])
     yield Check("release", WARN if status.upgrade_advice else OK, status.release_summary, status.upgrade_advice)
+    yield _check_cluster_codec(status)
     yield from (Check("rejected requests", WARN, one.summary, one.message) for one in status.rejections)
     if not status.rejections:
         yield Check("rejected requests", OK, "none recently")
+
+
+def _check_cluster_codec(status: ClusterStatus) -> Check:
+    """Warn only about replica actors, because the other processes convert few records."""
+    if any(process.role in ("replica", "standby") and process.codec == "plain" for process in status.processes):
+        advice = (
+            f"The plain codec serves Kafka clients slowly. On the nodes that use it, {_EXTENSION_ADVICE}. Then run "
+            "'rayqueue restart'. In a runtime_env, use a wheel for the platform of the nodes."
+        )
+        return Check("cluster codec", WARN, status.codec_summary, advice)
+    return Check("cluster codec", OK, status.codec_summary or "unknown")
 
 
 # The local machine
@@ -254,6 +268,16 @@ def _check_checksums() -> Check:
         advice = "Run 'pip install --force-reinstall google-crc32c' to get the C extension."
         return Check("checksums", WARN, "google-crc32c uses its very slow pure Python implementation", advice)
     return Check("checksums", OK, "google-crc32c uses its C extension")
+
+
+def _check_local_codec() -> Check:
+    try:
+        from rayqueue.format import codec
+    except ConfigError as error:
+        return Check("local codec", FAIL, str(error))
+    if codec.NAME == "plain":
+        return Check("local codec", WARN, codec.NAME, f"For faster clients on this machine, {_EXTENSION_ADVICE}.")
+    return Check("local codec", OK, codec.NAME)
 
 
 def _check_open_files() -> Check:

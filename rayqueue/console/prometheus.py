@@ -180,8 +180,8 @@ def _has_position(offset: GroupOffset) -> bool:
 
 
 def _release_info(metrics: ProcessMetrics) -> Rows:
-    release = metrics.health.report.release
-    return [((release.version, release.min_level, release.max_level), 1)] if release else []
+    release, codec = metrics.health.report.release, metrics.health.report.codec
+    return [((release.version, release.min_level, release.max_level, codec), 1)] if release else []
 
 
 def _quarantined_replicas(sample: Sample) -> Rows:
@@ -271,8 +271,9 @@ RAYQUEUE_FAMILIES = (
     _process(
         "rayqueue_process_info",
         "gauge",
-        ("release", "min_feature_level", "max_feature_level"),
-        "Always 1. The labels have the release that the process runs, and the feature levels that it supports.",
+        ("release", "min_feature_level", "max_feature_level", "codec"),
+        "Always 1. The labels have the release that the process runs, the feature levels that it supports, and its "
+        "codec, which is `compiled` or `plain`.",
         _release_info,
     ),
     _cluster(

@@ -133,6 +133,7 @@ class HealthModel:
             disk_problem=report.disk_problem,
             release=report.release.version if report.release else "",
             max_feature_level=report.release.max_level if report.release else 0,
+            codec=report.codec,
         )
 
 

@@ -56,6 +56,8 @@ class ProcessStatus:
         disk_problem: The reason why the process cannot write to its directory, or `""`.
         release: The version of rayqueue that the process runs, or `""` if it did not respond.
         max_feature_level: The highest feature level that this release supports, or 0 if it is unknown.
+        codec: `"compiled"` if the process uses the optional extension, `"plain"` if it does not, or `""` if it did not
+            respond.
     """
 
     role: str
@@ -76,6 +78,7 @@ class ProcessStatus:
     disk_problem: str = ""
     release: str = ""
     max_feature_level: int = 0
+    codec: str = ""
 
     @property
     def name(self) -> str:
@@ -296,6 +299,14 @@ class ClusterStatus:
         return ", ".join(filter(None, [" and ".join(self.releases), level]))
 
     @property
+    def codec_summary(self) -> str:
+        """The codec that the processes use. If they differ, it names the processes without the extension."""
+        codecs = {process.codec for process in self.processes if process.codec}
+        if len(codecs) <= 1:
+            return "".join(codecs)
+        return f"compiled, but plain in {', '.join(one.name for one in self.processes if one.codec == 'plain')}"
+
+    @property
     def upgrade_advice(self) -> str:
         """The next step of an incomplete upgrade, or `""`. An incomplete upgrade does not affect `healthy`."""
         if len(self.releases) > 1:
@@ -391,6 +402,7 @@ class ClusterStatus:
             "Token": "required" if self.needs_token else "",
             "Data directory": self.data_dir,
             "Release": self.release_summary,
+            "Codec": self.codec_summary,
             "Partitions": ", ".join([f"{self.partitions} total", *counts]),
         }
         if verbose:

@@ -68,6 +68,7 @@ class ProcessReport(ApiMessage):
         pending_settings: The changed settings that wait for a restart. For a coordinator, that is a restart of the
             whole cluster.
         release: The release that the process runs, or None if the process did not respond.
+        codec: The implementation of `format.codec` that the process uses, "compiled" or "plain".
     """
 
     role: str
@@ -88,6 +89,7 @@ class ProcessReport(ApiMessage):
     rejections: list[Rejection] = []
     pending_settings: list[str] = []
     release: Release | None = None
+    codec: str = ""
 
 
 class ControllerReport(ApiMessage):

@@ -18,6 +18,7 @@ import rayqueue
 from rayqueue import TopicPartition, aio
 from rayqueue.console.sample import Sample
 from rayqueue.console.sampler import SAMPLER, Sampler
+from rayqueue.format import codec
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
@@ -287,6 +288,7 @@ def test_metrics_and_overview_show_the_releases_and_the_feature_level(env: Monit
     assert scrape.value("rayqueue_feature_level") == level
     with_release = scrape.total("rayqueue_process_info", release=rayqueue.__version__, max_feature_level=level)
     assert with_release == len(scrape.values("rayqueue_process_up"))
+    assert scrape.total("rayqueue_process_info", codec=codec.NAME) == with_release
     overview = Api(env.cluster.console_url).get("/api/overview").json()
     assert (overview["releases"], overview["feature_level"]) == ([rayqueue.__version__], level)
     assert {release for node in overview["nodes"] for one in node["brokers"] for release in one["releases"]} == {
