@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, ClassVar
 
 import msgspec
@@ -510,6 +511,12 @@ def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str],
     return merged
 
 
+@lru_cache(maxsize=1024)
+def _parse_topic_config(texts: tuple[tuple[str, str], ...]) -> TopicConfig:
+    """Parses a topic's settings. A replica actor needs them for every change of one of the topic's partitions."""
+    return TopicConfig.parse(dict(texts))
+
+
 class ClusterState:
     """The result of replaying the metadata log.
 
@@ -756,7 +763,7 @@ class ClusterState:
 
     def topic_config(self, topic: Topic) -> TopicConfig:
         """Returns the parsed effective settings of a topic."""
-        return TopicConfig.parse(self.configs(topic))
+        return _parse_topic_config(tuple(self.configs(topic).items()))
 
     def min_insync_replicas(self, topic_id: bytes) -> int:
         """Returns the effective `min.insync.replicas` of a topic."""

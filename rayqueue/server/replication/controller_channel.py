@@ -33,6 +33,9 @@ CallController = Callable[[Api[Any, Any], Any, float], Awaitable[Any]]
 
 REQUEST_TIMEOUT_S = 3.0
 RETRY_BACKOFF_S = 0.1
+# Every process of the cluster loads each change of the metadata. A restarted follower catches up with one partition
+# after the other, so without this pause between requests it would cause one change for each partition.
+PROPOSAL_INTERVAL_S = 0.1
 
 
 class ControllerChannel:
@@ -78,6 +81,7 @@ class ControllerChannel:
     async def _run(self) -> None:
         while self._proposals or self._resignations or self._reports:
             try:
+                has_proposals = bool(self._proposals)
                 await self._send_proposals()
                 if resignations := dict(self._resignations):
                     request = ResignRequest(*self._sender, list(resignations.values()))
@@ -87,6 +91,8 @@ class ControllerChannel:
                     report = ReportLogEnds(*self._sender, list(reports.values()))
                     await self._call(REPORT_LOG_ENDS, report, REQUEST_TIMEOUT_S)
                     _remove_sent(self._reports, reports)
+                if has_proposals:
+                    await asyncio.sleep(PROPOSAL_INTERVAL_S)
             except RayQueueError as error:
                 # The controller rejects all requests of a fenced process, but needs them once it is unfenced.
                 log.debug("Failed to send a request to the controller, and will retry: %s", error)
