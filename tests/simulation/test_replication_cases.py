@@ -40,7 +40,7 @@ from tests.simulation.partitions.transport import SimulatedConnector
 from tests.simulation.partitions.world import World
 
 LOG = log_directory(0)
-COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.ms": 100}
+COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.ms": 100, "min.cleanable.dirty.ratio": 0}
 
 
 class Cluster(World):
