@@ -227,7 +227,7 @@ class _Message:
         expected = ipc.metadata_template(
             ipc.IpcMessage(self.rows, nodes, buffers, "none", b"", pa.py_buffer(self.body))
         )
-        if expected != (data[: ipc.VALUE_AT], data[ipc.CRC_END : body_at]) or self.rows < 0:
+        if expected != (bytes(data[: ipc.VALUE_AT]), bytes(data[ipc.CRC_END : body_at])) or self.rows < 0:
             raise CorruptRecord("The metadata does not describe an uncompressed batch of this size.")
         self.nodes: list[tuple[int, int]] = list(_PAIR.iter_unpack(nodes))
         self.buffers: list[tuple[int, int]] = list(_PAIR.iter_unpack(buffers))

@@ -111,7 +111,7 @@ def from_kafka_quickly(batch: KafkaBatch, schema: LogSchema, config: TopicConfig
         records = codec.from_kafka(*arguments)
     elif (converter := schema.cached_conversion(_create_converter, schema)) is not None:
         records = converter.from_kafka(*arguments, config.compacted, _QUICK_NULL_FACTOR * len(batch.payload))
-    return records and ProducedBatch(records, records.message, records.crc, records.optional_columns)
+    return None if records is None else ProducedBatch(records, records.message, records.crc, records.optional_columns)
 
 
 def _uses_append_time(config: TopicConfig) -> bool:
