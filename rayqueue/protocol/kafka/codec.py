@@ -5,10 +5,12 @@ A message is a dict whose keys are kio's field names, so that one handler can se
 * A decoded message lacks the keys of the fields that its version lacks.
 * A message that is encoded may omit keys, which get their defaults. Keys that the version lacks are ignored.
 * Durations and times are integers in milliseconds, UUIDs are 16 bytes, and arrays are lists.
-* Bytes that are encoded can be a list of pieces, which saves a copy.
+* Bytes that are encoded can be a list of pieces. Large pieces are not copied.
 
-Reading and writing are generators that yield after every `ELEMENTS_PER_STEP` structures of an array, so that a server
-can do other work in the middle of a large message.
+Each version of a message is compiled to one Python function for reading and one for writing, because a call for each
+field would cost more than the handling of a small request. Only kio's schemas determine the source code. The functions
+are generators that yield after every `ELEMENTS_PER_STEP` structures, so that a server can do other work in the middle
+of a large message.
 
 kio's own reader is not used, because it rejects unknown tagged fields (KIP-482) and cannot limit the number of objects
 that a request creates. Its writer is the oracle for the tests of this module.
@@ -22,24 +24,26 @@ import importlib
 import struct
 import types
 import typing
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from itertools import count, groupby
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rayqueue.errors import ProtocolError
 
 Message = dict[str, Any]
 T = TypeVar("T")
 Steps = Generator[None, None, T]
+Pieces = list[bytes | bytearray]
 
 MAX_STRING_BYTES = 2**15 - 1
 # The limit for all array elements and tagged fields of a message together. It bounds the memory of a decoded request,
 # and the time of a handler that passes over it in one step.
 MAX_ELEMENTS = 25_000
-ELEMENTS_PER_STEP = 32
+ELEMENTS_PER_STEP = 100
+MAX_COPIED_BYTES = 64 << 10
 
-_INT16 = struct.Struct(">h")
-_INT32 = struct.Struct(">i")
 _FIXED_FORMATS = {
     "bool": "?",
     "int8": "b",
@@ -71,58 +75,12 @@ class Reader:
         self.position = position
         self.elements = 0
 
-    def fixed(self, layout: struct.Struct) -> Any:
-        """Reads one value of a fixed size."""
-        (value,) = layout.unpack_from(self.data, self.position)
-        self.position += layout.size
-        return value
-
-    def varint(self) -> int:
-        """Reads an unsigned varint of at most 32 bits."""
-        value = 0
-        for shift in range(0, 35, 7):
-            byte = self.data[self.position]
-            self.position += 1
-            value |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                return value
-        raise ProtocolError("A varint is longer than five bytes.")
-
-    def take(self, size: int) -> memoryview:
-        """Reads bytes without copying them."""
-        start, self.position = self.position, self.position + size
-        if self.position > len(self.data):
-            raise IndexError
-        return self.data[start : self.position]
-
     def count(self, elements: int) -> range:
         """Charges the elements of an array to the limit, and returns their positions."""
         self.elements += elements
         if self.elements > MAX_ELEMENTS:
             raise ProtocolError(f"The message has more than {MAX_ELEMENTS} array elements.")
         return range(elements)
-
-
-class _Type(NamedTuple):
-    """The encoding of one type. `write` appends the value to its first argument.
-
-    Attributes:
-        has_steps: Whether the type contains an array of structures. Both functions are then generators.
-    """
-
-    read: Callable[[Reader], Any]
-    write: Callable[[bytearray, Any], Any]
-    has_steps: bool = False
-
-
-def _finish(steps: Steps[T]) -> T:
-    """Runs all steps, and returns their result."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
 
 
 class Schema:
@@ -138,7 +96,7 @@ class Schema:
     def __init__(self, entity: Any) -> None:
         self.name: str = entity.__name__
         self.flexible: bool = entity.__flexible__
-        self._type = _struct(entity)
+        self._read, self._write = _compile(_struct(entity), self.name)
 
     def decode(self, data: bytes | memoryview, position: int = 0, *, has_tagged_header: bool = False) -> Message:
         """Decodes a message. Fields of the type "records" refer to `data`. Bytes after the message are ignored.
@@ -157,22 +115,21 @@ class Schema:
         """Decodes the message at a reader's position, like `decode`."""
         try:
             if has_tagged_header:
-                _read_tagged_fields(reader, {}, {})
-            message = self._type.read(reader)
-            return (yield from message) if self._type.has_steps else message
+                reader.position = _read_tagged_fields(reader, reader.position, {}, {})
+            message: Message = yield from self._read(reader)
         except (struct.error, IndexError):
             raise ProtocolError(f"The {self.name} is shorter than its lengths declare.") from None
         except UnicodeDecodeError:
             raise ProtocolError(f"A string in the {self.name} is not valid UTF-8.") from None
+        return message
 
-    def encode(self, message: Message, output: bytearray) -> bytearray:
-        """Appends a message to `output`, and returns `output`."""
-        return _finish(self.encode_in_steps(message, output))
+    def encode(self, message: Message, prefix: bytearray) -> bytearray:
+        """Returns `prefix` followed by a message."""
+        return bytearray().join(_finish(self._write(prefix.copy(), message)))
 
-    def encode_in_steps(self, message: Message, output: bytearray) -> Steps[bytearray]:
-        """Appends a message to `output`, like `encode`."""
-        yield from self._type.write(output, message) or ()
-        return output
+    def encode_in_steps(self, message: Message, output: bytearray) -> Steps[Pieces]:
+        """Returns the pieces of a message. The first one is `output`, to which the start of the message is appended."""
+        return self._write(output, message)
 
 
 @cache
@@ -182,98 +139,291 @@ def load_schemas(api_key: int, version: int) -> tuple[Schema, Schema]:
     return Schema(index.load_request_schema(api_key, version)), Schema(index.load_response_schema(api_key, version))
 
 
-# Structures
+def _finish(steps: Steps[T]) -> T:
+    """Runs all steps, and returns their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+
+# Compiling
+
+
+class _Source:
+    """The source code of a module that is being generated, and the objects to which it refers."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+        self.objects: dict[str, Any] = {}
+        self._indentation = ""
+        self._numbers = count()
+
+    def add(self, *lines: str) -> None:
+        self.lines += (self._indentation + line for line in lines)
+
+    @contextmanager
+    def block(self, header: str) -> Iterator[None]:
+        """Adds a line such as `if x:`, and indents the lines that are added inside the `with` statement."""
+        self.add(header)
+        self._indentation += "    "
+        yield
+        self._indentation = self._indentation[:-4]
+
+    def variable(self) -> str:
+        """Returns a name that has not been used."""
+        return f"v{next(self._numbers)}"
+
+    def refer(self, value: Any) -> str:
+        """Returns a name under which the code can use an object."""
+        self.objects[name := self.variable()] = value
+        return name
+
+
+class _Type(Protocol):
+    """Generates the code for the values of one type.
+
+    The code for reading has the variables `reader`, its `data`, and the position `at`. The code for writing appends to
+    the bytearray `output`, which follows the finished `pieces`. Both count the `structures` in arrays.
+    """
+
+    def read(self, source: _Source, target: str) -> None:
+        """Adds the code that reads a value into the variable `target`."""
+
+    def write(self, source: _Source, value: str) -> None:
+        """Adds the code that writes the variable `value`."""
+
+
+class _Functions(NamedTuple):
+    read: Callable[[Reader], Steps[Any]]
+    write: Callable[[bytearray, Any], Steps[Pieces]]
+
+
+def _compile(kind: _Type, name: str) -> _Functions:
+    source = _Source()
+    with source.block("def read(reader):"):
+        source.add("data, at, structures = reader.data, reader.position, 0")
+        kind.read(source, "value")
+        source.add("reader.position = at", "return value", "yield")  # A type without arrays needs a generator too.
+    with source.block("def write(output, value):"):
+        source.add("pieces, structures = [], 0")
+        kind.write(source, "value")
+        source.add("return [*pieces, output]", "yield")
+    exec(compile("\n".join(source.lines), f"<Kafka's {name}>", "exec"), source.objects)
+    return _Functions(source.objects["read"], source.objects["write"])
+
+
+def _read_fixed(source: _Source, formats: str, targets: list[str]) -> None:
+    layout = struct.Struct(f">{formats}")
+    source.add(f"{', '.join(targets)}, = {source.refer(layout.unpack_from)}(data, at)", f"at += {layout.size}")
+
+
+def _write_fixed(source: _Source, formats: str, values: list[str]) -> None:
+    source.add(f"output += {source.refer(struct.Struct(f'>{formats}').pack)}({', '.join(values)})")
+
+
+class _Fixed(NamedTuple):
+    """A value of a fixed size, with its format for `struct`."""
+
+    format: str
+
+    def read(self, source: _Source, target: str) -> None:
+        _read_fixed(source, self.format, [target])
+
+    def write(self, source: _Source, value: str) -> None:
+        _write_fixed(source, self.format, [value])
+
+
+class _Length(NamedTuple):
+    """The length before a string, bytes or an array. It is -1 for a null. `format` applies unless it is a varint."""
+
+    format: str
+    is_varint: bool
+    nullable: bool
+
+    @contextmanager
+    def reading(self, source: _Source, target: str) -> Iterator[None]:
+        """Adds the code that reads `length`. The code inside the `with` statement runs unless the value is null."""
+        if self.is_varint:
+            source.add("length = data[at] - 1", "at += 1")
+            with source.block("if length >= 0x7F:"):
+                source.add(f"length, at = {source.refer(_read_varint)}(data, at - 1)", "length -= 1")
+        else:
+            _read_fixed(source, self.format, ["length"])
+        with source.block("if length < 0:"):
+            error = f"raise {source.refer(ProtocolError)}('A field that is not nullable is null.')"
+            source.add(f"{target} = None" if self.nullable else error)
+        with source.block("else:"):
+            yield
+
+    @contextmanager
+    def writing(self, source: _Source, value: str) -> Iterator[None]:
+        """Adds the code that writes a null. The code inside the `with` statement writes any other value."""
+        with source.block(f"if {value} is None:"):
+            null = b"\0" if self.is_varint else struct.pack(f">{self.format}", -1)
+            error = "raise AssertionError('A field that is not nullable is None.')"
+            source.add(f"output += {null!r}" if self.nullable else error)
+        with source.block("else:"):
+            yield
+
+    def write(self, source: _Source, length: str) -> None:
+        """Adds the code that writes the expression `length`."""
+        if not self.is_varint:
+            _write_fixed(source, self.format, [length])
+            return
+        with source.block(f"if (length := {length} + 1) < 0x80:"):
+            source.add("output.append(length)")
+        with source.block("else:"):
+            source.add(f"{source.refer(_write_varint)}(output, length)")
+
+
+class _String(NamedTuple):
+    length: _Length
+
+    def read(self, source: _Source, target: str) -> None:
+        with self.length.reading(source, target):
+            source.add(f"{target} = {source.refer(_read_string)}(data, at, length)", "at += length")
+
+    def write(self, source: _Source, value: str) -> None:
+        with self.length.writing(source, value):
+            source.add(f"encoded = {value}.encode()")
+            # Only an error message that quotes the request can be this long.
+            with source.block(f"if len(encoded) > {MAX_STRING_BYTES}:"):
+                source.add(f"encoded = encoded[:{MAX_STRING_BYTES}].decode(errors='ignore').encode()")
+            self.length.write(source, "len(encoded)")
+            source.add("output += encoded")
+
+
+class _Binary(NamedTuple):
+    """Bytes. `copy` is whether a decoded value is independent of the message."""
+
+    length: _Length
+    copy: bool
+
+    def read(self, source: _Source, target: str) -> None:
+        with self.length.reading(source, target):
+            source.add("at += length", "if at > len(data): raise IndexError")
+            source.add(f"{target} = data[at - length : at]{'.tobytes()' if self.copy else ''}")
+
+    def write(self, source: _Source, value: str) -> None:
+        with self.length.writing(source, value):
+            source.add(f"parts = {value} if type({value}) is list else [{value}]")
+            self.length.write(source, "(sum(map(len, parts)) if parts else 0)")
+            with source.block("for part in parts:"):
+                with source.block(f"if len(part) <= {MAX_COPIED_BYTES}:"):
+                    source.add("output += part")
+                with source.block("else:"):
+                    source.add("pieces += output, part", "output = bytearray()")
+
+
+class _Array(NamedTuple):
+    length: _Length
+    element: _Type
+
+    def read(self, source: _Source, target: str) -> None:
+        with self.length.reading(source, target):
+            source.add(f"{target} = []")
+            with source.block("for _ in reader.count(length):"):
+                self.element.read(source, element := source.variable())
+                source.add(f"{target}.append({element})")
+                self._end_step(source)
+
+    def write(self, source: _Source, value: str) -> None:
+        with self.length.writing(source, value):
+            self.length.write(source, f"len({value})")
+            with source.block(f"for {(element := source.variable())} in {value}:"):
+                self.element.write(source, element)
+                self._end_step(source)
+
+    def _end_step(self, source: _Source) -> None:
+        if isinstance(self.element, _Struct):
+            source.add("structures += 1", f"if not structures % {ELEMENTS_PER_STEP}: yield")
+
+
+class _Field(NamedTuple):
+    name: str
+    kind: _Type
+    default: Any
+
+
+# The name and the functions of each tagged field, in the order of the tags.
+_TaggedFields = dict[int, tuple[str, _Functions]]
+
+
+class _Struct(NamedTuple):
+    """A structure. `tagged` is None unless its version is flexible."""
+
+    fields: list[_Field]
+    tagged: _TaggedFields | None
+
+    def read(self, source: _Source, target: str) -> None:
+        variables = {field.name: source.variable() for field in self.fields}
+        for formats, run in self._runs():
+            if formats:
+                _read_fixed(source, formats, [variables[field.name] for field in run])
+            else:
+                run[0].kind.read(source, variables[run[0].name])
+        source.add(f"{target} = {{{', '.join(f'{name!r}: {variable}' for name, variable in variables.items())}}}")
+        if self.tagged is not None:
+            read = f"{source.refer(_read_tagged_fields)}(reader, at, {source.refer(self.tagged)}, {target})"
+            source.add(f"at = {read} if data[at] else at + 1")
+
+    def write(self, source: _Source, value: str) -> None:
+        for formats, run in self._runs():
+            values = [f"{value}.get({field.name!r}, {source.refer(field.default)})" for field in run]
+            if formats:
+                _write_fixed(source, formats, values)
+            else:
+                source.add(f"{(variable := source.variable())} = {values[0]}")
+                run[0].kind.write(source, variable)
+        if self.tagged:
+            with source.block(f"if {' or '.join(f'{name!r} in {value}' for name, _ in self.tagged.values())}:"):
+                source.add(f"{source.refer(_write_tagged_fields)}(output, {source.refer(self.tagged)}, {value})")
+            source.add("else: output.append(0)")
+        elif self.tagged is not None:
+            source.add("output.append(0)")
+
+    def _runs(self) -> Iterator[tuple[str, list[_Field]]]:
+        """Yields consecutive fields of fixed sizes with their formats, and each other field by itself with ""."""
+        for is_fixed, group in groupby(self.fields, lambda field: isinstance(field.kind, _Fixed)):
+            run = list(group)
+            if is_fixed:
+                yield "".join(field.kind.format for field in run if isinstance(field.kind, _Fixed)), run
+            else:
+                yield from (("", [field]) for field in run)
+
+
+class _NullableStruct(NamedTuple):
+    """A structure that a marker byte precedes (KIP-893)."""
+
+    kind: _Struct
+
+    def read(self, source: _Source, target: str) -> None:
+        source.add(f"{target} = None", "at += 1")
+        with source.block("if data[at - 1] < 0x80:"):
+            self.kind.read(source, target)
+
+    def write(self, source: _Source, value: str) -> None:
+        source.add(f"output.append(0xFF if {value} is None else 1)")
+        with source.block(f"if {value} is not None:"):
+            self.kind.write(source, value)
+
+
+# The types of kio's fields
 
 
 @cache
-def _struct(entity: Any) -> _Type:
-    flexible = entity.__flexible__
-    fields = [(field, _field_type(field, flexible)) for field in dataclasses.fields(entity)]
-    tagged = {field.metadata["tag"]: (field.name, _at_once(kind)) for field, kind in fields if "tag" in field.metadata}
-    tagged = dict(sorted(tagged.items()))
-    regular = [(field, kind) for field, kind in fields if "tag" not in field.metadata]
-    readers = [(field.name, kind.read) for field, kind in regular]
-    writers = [(field.name, kind.write, _default(field)) for field, kind in regular]
-
-    def read(reader: Reader) -> Message:
-        message = {name: read_field(reader) for name, read_field in readers}
-        if flexible:
-            _read_tagged_fields(reader, tagged, message)
-        return message
-
-    def write(output: bytearray, message: Message) -> None:
-        for name, write_field, default in writers:
-            write_field(output, message.get(name, default))
-        if tagged:
-            _write_tagged_fields(output, tagged, message)
-        elif flexible:
-            output.append(0)
-
-    def read_in_steps(reader: Reader) -> Steps[Message]:
-        message = {}
-        for field, kind in regular:
-            message[field.name] = (yield from kind.read(reader)) if kind.has_steps else kind.read(reader)
-        if flexible:
-            _read_tagged_fields(reader, tagged, message)
-        return message
-
-    def write_in_steps(output: bytearray, message: Message) -> Steps[None]:
-        for name, write_field, default in writers:
-            yield from write_field(output, message.get(name, default)) or ()
-        if flexible:
-            _write_tagged_fields(output, tagged, message)
-
-    if any(kind.has_steps for _, kind in regular):
-        return _Type(read_in_steps, write_in_steps, has_steps=True)
-    return _Type(read, write)
-
-
-def _at_once(kind: _Type) -> _Type:
-    """Returns a type that runs all steps of another one."""
-    if not kind.has_steps:
-        return kind
-    return _Type(lambda reader: _finish(kind.read(reader)), lambda output, value: _finish(kind.write(output, value)))
-
-
-def _read_tagged_fields(reader: Reader, known: dict[int, tuple[str, _Type]], message: Message) -> None:
-    for _ in reader.count(reader.varint()):
-        tag, size = reader.varint(), reader.varint()
-        end = reader.position + size
-        if tag in known:
-            name, kind = known[tag]
-            message[name] = kind.read(reader)
+def _struct(entity: Any) -> _Struct:
+    flexible, fields, tagged = entity.__flexible__, [], {}
+    for field in dataclasses.fields(entity):
+        kind = _field_type(field, flexible)
+        if "tag" in field.metadata:
+            tagged[field.metadata["tag"]] = field.name, _compile(kind, field.name)
         else:
-            reader.take(size)
-        if reader.position != end:
-            raise ProtocolError(f"The tagged field {tag} does not have its declared size.")
-
-
-def _write_tagged_fields(output: bytearray, known: dict[int, tuple[str, _Type]], message: Message) -> None:
-    present = [(tag, kind, message[name]) for tag, (name, kind) in known.items() if name in message]
-    _write_varint(output, len(present))
-    for tag, kind, value in present:
-        encoded = bytearray()
-        kind.write(encoded, value)
-        _write_varint(output, tag)
-        _write_varint(output, len(encoded))
-        output += encoded
-
-
-def _nullable_struct(kind: _Type) -> _Type:
-    """Returns the type of a structure that a marker byte precedes (KIP-893)."""
-
-    def read(reader: Reader) -> Message | None:
-        return None if reader.take(1)[0] >= 0x80 else kind.read(reader)
-
-    def write(output: bytearray, message: Message | None) -> None:
-        output.append(0xFF if message is None else 1)
-        if message is not None:
-            kind.write(output, message)
-
-    return _Type(read, write)
-
-
-# Fields
+            fields.append(_Field(field.name, kind, _default(field)))
+    return _Struct(fields, dict(sorted(tagged.items())) if flexible else None)
 
 
 def _without_none(annotation: Any) -> tuple[Any, bool]:
@@ -287,12 +437,10 @@ def _field_type(field: dataclasses.Field[Any], flexible: bool) -> _Type:
     annotation, nullable = _without_none(field.type)
     name = field.metadata.get("kafka_type")
     if typing.get_origin(annotation) is tuple:
-        length = _length(_INT32, flexible, nullable)
-        if name is None:
-            return _struct_array(_struct(typing.get_args(annotation)[0]), length)
-        return _array(_primitive(name, flexible, False), length)
+        element = _struct(typing.get_args(annotation)[0]) if name is None else _primitive(name, flexible, False)
+        return _Array(_Length("i", flexible, nullable), element)
     if name is None:
-        return _nullable_struct(_at_once(_struct(annotation))) if nullable else _struct(annotation)
+        return _NullableStruct(_struct(annotation)) if nullable else _struct(annotation)
     return _primitive(name, flexible, nullable)
 
 
@@ -312,102 +460,25 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 def _primitive(name: str, flexible: bool, nullable: bool) -> _Type:
     if name in _FIXED_FORMATS:
-        layout = struct.Struct(f">{_FIXED_FORMATS[name]}")
-        return _Type(lambda reader: reader.fixed(layout), lambda output, value: output.extend(layout.pack(value)))
+        return _Fixed(_FIXED_FORMATS[name])
     if name == "string":
-        return _string(_length(_INT16, flexible, nullable))
-    return _binary(_length(_INT32, flexible, nullable), copy=name != "records")
+        return _String(_Length("h", flexible, nullable))
+    return _Binary(_Length("i", flexible, nullable), copy=name != "records")
 
 
-def _length(layout: struct.Struct, flexible: bool, nullable: bool) -> _Type:
-    """Returns the type of the length before a string, bytes or an array. The length of a null is -1."""
-
-    def read(reader: Reader) -> int:
-        length = reader.varint() - 1 if flexible else reader.fixed(layout)
-        if length < 0 and not nullable:
-            raise ProtocolError("A field that is not nullable is null.")
-        return length
-
-    def write(output: bytearray, length: int) -> None:
-        assert length >= 0 or nullable, "A field that is not nullable is None."
-        if flexible:
-            _write_varint(output, length + 1)
-        else:
-            output += layout.pack(length)
-
-    return _Type(read, write)
+# The functions that the generated code calls
 
 
-def _string(length: _Type) -> _Type:
-    def read(reader: Reader) -> str | None:
-        size = length.read(reader)
-        if size > MAX_STRING_BYTES:
-            raise ProtocolError(f"A string has {size} bytes, but the limit is {MAX_STRING_BYTES}.")
-        return None if size < 0 else str(reader.take(size), "utf-8")
-
-    def write(output: bytearray, text: str | None) -> None:
-        encoded = (text or "").encode()
-        if len(encoded) > MAX_STRING_BYTES:  # Only an error message that quotes the request can be this long.
-            encoded = encoded[:MAX_STRING_BYTES].decode(errors="ignore").encode()
-        length.write(output, -1 if text is None else len(encoded))
-        output += encoded
-
-    return _Type(read, write)
-
-
-def _binary(length: _Type, copy: bool) -> _Type:
-    def read(reader: Reader) -> bytes | memoryview | None:
-        size = length.read(reader)
-        if size < 0:
-            return None
-        return reader.take(size).tobytes() if copy else reader.take(size)
-
-    def write(output: bytearray, data: bytes | list[bytes] | None) -> None:
-        pieces = data if isinstance(data, list) else [data or b""]
-        length.write(output, -1 if data is None else sum(map(len, pieces)))
-        for piece in pieces:
-            output += piece
-
-    return _Type(read, write)
-
-
-def _array(element: _Type, length: _Type) -> _Type:
-    read_element, write_element, _ = element
-
-    def read(reader: Reader) -> list[Any] | None:
-        count = length.read(reader)
-        return None if count < 0 else [read_element(reader) for _ in reader.count(count)]
-
-    def write(output: bytearray, values: list[Any] | None) -> None:
-        length.write(output, -1 if values is None else len(values))
-        for value in values or ():
-            write_element(output, value)
-
-    return _Type(read, write)
-
-
-def _struct_array(element: _Type, length: _Type) -> _Type:
-    read_element, write_element, has_steps = element
-
-    def read(reader: Reader) -> Steps[list[Message] | None]:
-        count = length.read(reader)
-        if count < 0:
-            return None
-        values = []
-        for number in reader.count(count):
-            values.append((yield from read_element(reader)) if has_steps else read_element(reader))
-            if number % ELEMENTS_PER_STEP == ELEMENTS_PER_STEP - 1:
-                yield
-        return values
-
-    def write(output: bytearray, values: list[Message] | None) -> Steps[None]:
-        length.write(output, -1 if values is None else len(values))
-        for number, value in enumerate(values or ()):
-            yield from write_element(output, value) or ()
-            if number % ELEMENTS_PER_STEP == ELEMENTS_PER_STEP - 1:
-                yield
-
-    return _Type(read, write, has_steps=True)
+def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+    """Returns an unsigned varint of at most 32 bits, and the position after it."""
+    value = 0
+    for shift in range(0, 35, 7):
+        byte = data[at]
+        at += 1
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, at
+    raise ProtocolError("A varint is longer than five bytes.")
 
 
 def _write_varint(output: bytearray, value: int) -> None:
@@ -415,3 +486,41 @@ def _write_varint(output: bytearray, value: int) -> None:
         output.append(value & 0x7F | 0x80)
         value >>= 7
     output.append(value)
+
+
+def _read_string(data: memoryview, at: int, size: int) -> str:
+    if size > MAX_STRING_BYTES:
+        raise ProtocolError(f"A string has {size} bytes, but the limit is {MAX_STRING_BYTES}.")
+    if at + size > len(data):
+        raise IndexError
+    return str(data[at : at + size], "utf-8")
+
+
+def _read_tagged_fields(reader: Reader, at: int, known: _TaggedFields, message: Message) -> int:
+    """Adds the known tagged fields to a message, and returns the position after all of them."""
+    data = reader.data
+    if not data[at]:
+        return at + 1
+    field_count, at = _read_varint(data, at)
+    for _ in reader.count(field_count):
+        tag, at = _read_varint(data, at)
+        size, reader.position = _read_varint(data, at)
+        at = reader.position + size
+        if at > len(data):
+            raise IndexError
+        if tag in known:
+            name, functions = known[tag]
+            message[name] = _finish(functions.read(reader))
+            if reader.position != at:
+                raise ProtocolError(f"The tagged field {tag} does not have its declared size.")
+    return at
+
+
+def _write_tagged_fields(output: bytearray, known: _TaggedFields, message: Message) -> None:
+    present = [(tag, functions, message[name]) for tag, (name, functions) in known.items() if name in message]
+    _write_varint(output, len(present))
+    for tag, functions, value in present:
+        encoded = b"".join(_finish(functions.write(bytearray(), value)))
+        _write_varint(output, tag)
+        _write_varint(output, len(encoded))
+        output += encoded
