@@ -21,12 +21,13 @@ import types
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
 from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
 from rayqueue.net.scheduler import Principal
-from rayqueue.net.server import ServerConnection
+from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Pieces, Reader, Schema, Steps, load_schemas
@@ -232,6 +233,12 @@ class KafkaSession:
         self._pending.append(pending)
         size = len(frame) + reader.elements * ELEMENT_BYTES
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
+        if pipelined and isinstance(response, asyncio.Future):
+            connection.request_started()
+            connection.charges.hold(size + HANDLER_BYTES)
+            step = partial(self._respond_to_future, pending, response, size)
+            response.add_done_callback(lambda _: connection.scheduler.run(connection.share, step))
+            return
         if not inspect.isawaitable(response):
             yield from self._respond(pending, response)
             return
@@ -243,6 +250,26 @@ class KafkaSession:
         connection.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
 
     # Responding
+
+    def _respond_to_future(
+        self, pending: _PendingResponse, response: asyncio.Future[Message | None], size: int
+    ) -> None:
+        """Finishes a pipelined request. Only a response with several steps needs a task, which is expensive."""
+        connection = self._connection
+        try:
+            steps = self._respond(pending, response.result())
+            if next(steps, _FINISHED) is not _FINISHED:
+                connection.start_handler(self._finish_response(pending.api, steps), size)
+        except Exception as error:
+            self._fail(pending.api, error)
+        connection.charges.release(size + HANDLER_BYTES)
+        connection.request_finished()
+
+    async def _finish_response(self, api: KafkaApi, steps: Steps[None]) -> None:
+        try:
+            await _run_steps(steps)
+        except Exception as error:
+            self._fail(api, error)
 
     async def _respond_later(
         self,
