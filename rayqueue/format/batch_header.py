@@ -64,8 +64,13 @@ MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between t
 _ENTRY_WITHOUT_CRC = struct.Struct("<6qIIiIiihHHB13x")
 _ENTRY = struct.Struct(_ENTRY_WITHOUT_CRC.format + "4x")
 ENTRY_SIZE = _ENTRY.size
+ENTRY_EXTENT = struct.Struct("<qq32xI22xH20x")  # Only base_offset, last_offset, length and attributes.
 # The CRC32C of any bytes followed by their own little-endian CRC32C has this constant value.
 VALID_ENTRY_CRC = 0x48674BC7
+# The CRC32C of several valid entries therefore depends only on their number, and one call checks a block of them.
+_BLOCK_ENTRIES = 32
+_VALID_ENTRY = bytes(ENTRY_SIZE - 4) + google_crc32c.value(bytes(ENTRY_SIZE - 4)).to_bytes(4, "little")
+_VALID_BLOCK_CRC = google_crc32c.value(_VALID_ENTRY * _BLOCK_ENTRIES)
 
 
 class BatchLayout(msgspec.Struct, frozen=True, gc=False):
@@ -185,7 +190,12 @@ def entry_is_valid(entry: bytes) -> bool:
 def count_valid_entries(entries: bytes) -> int:
     """Returns the number of index entries before the first corrupt or incomplete one."""
     count, crc32c = len(entries) // ENTRY_SIZE, google_crc32c.value
-    for row in range(count):
+    first = 0
+    while (end := first + _BLOCK_ENTRIES) <= count:
+        if crc32c(entries[first * ENTRY_SIZE : end * ENTRY_SIZE]) != _VALID_BLOCK_CRC:
+            break
+        first = end
+    for row in range(first, count):
         if crc32c(entries[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE]) != VALID_ENTRY_CRC:
             return row
     return count

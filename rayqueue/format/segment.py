@@ -10,7 +10,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-import google_crc32c
 import msgspec
 import pyarrow as pa
 
@@ -20,12 +19,11 @@ from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     DELETE_HORIZON,
+    ENTRY_EXTENT,
     ENTRY_SIZE,
     NO_TIMESTAMP,
     SPARSE_BATCH,
-    VALID_ENTRY_CRC,
     BatchLayout,
-    IndexEntry,
     count_valid_entries,
     entry_is_valid,
     pack_entry,
@@ -335,56 +333,43 @@ class Segment:
         expected_offset, row = self._next_read
         if offset != expected_offset:
             row = self.find_row(offset)
-        raw, fields = self._select(row, offset, max_bytes, limit)
-        if not fields:
+        entries, length, attributes, next_offset = self._select(row, offset, max_bytes, limit)
+        if not entries:
             return None
-        start = fields[0].position
-        length = fields[-1].position + fields[-1].length - start
+        (first,) = parse_entries(entries[:ENTRY_SIZE])
+        start = first.position
         data = read_data(start, length) if read_data else self._files.read(self.data_path, start, length)
-        available, count, total, end = len(data), 0, 0, 0
-        for entry in fields:
-            size = entry.length
-            if end + size > available:
-                break
-            if entry.attributes & COMPRESSION_MASK:
-                size = message_size(data, end, entry)
-            if count and total + size > max_bytes:
-                break
-            count, total, end = count + 1, total + size, end + entry.length
-        if not count:
-            raise CorruptRecord(
-                f"{self.data_path} ends within the batch at offset {offset}.", offset=fields[0].base_offset
-            )
-        next_offset = fields[count - 1].last_offset + 1
-        self._next_read = (next_offset, row + count)
-        return LogSlice(raw[: count * ENTRY_SIZE], data[:end], fields[0].base_offset, next_offset, total)
+        found: LogSlice | None = LogSlice(entries, data, first.base_offset, next_offset, length)
+        if attributes & COMPRESSION_MASK or len(data) < length:
+            found = _fitting_batches(entries, data, max_bytes)
+        if found is None:
+            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=first.base_offset)
+        self._next_read = (found.next_offset, row + len(found.entries) // ENTRY_SIZE)
+        return found
 
-    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, list[IndexEntry]]:
-        """Returns the index entries from `row` whose stored size fits the limits, both packed and unpacked."""
-        raw, selected, size, crc32c = b"", list[IndexEntry](), 0, google_crc32c.value
-        block_entries = 16
-        while block := self._read_index(row + len(selected), min(block_entries, limit - offset)):
-            at = len(raw)
-            raw += block
-            for entry in parse_entries(block):
-                if (
-                    crc32c(raw[at : at + ENTRY_SIZE]) != VALID_ENTRY_CRC
-                    or not entry.base_offset <= offset <= entry.last_offset
-                ):
-                    if selected:
-                        return raw, selected
-                    raise CorruptIndex(self)
-                size += entry.length
-                if entry.last_offset >= limit or (selected and size > max_bytes):
-                    return raw, selected
-                selected.append(entry)
-                offset, at = entry.last_offset + 1, at + ENTRY_SIZE
-            if offset >= limit:
+    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, int, int, int]:
+        """Finds the batches from `row` whose stored size fits the limits.
+
+        Returns:
+            Their index entries, their stored size, the union of their attributes, and the offset after them.
+        """
+        entries, count, size, all_attributes, block_entries = b"", 0, 0, 0, 16
+        while block := self._read_index(row + count, min(block_entries, limit - offset)):
+            entries += block
+            valid = block[: count_valid_entries(block) * ENTRY_SIZE]
+            for base_offset, last_offset, length, attributes in ENTRY_EXTENT.iter_unpack(valid):
+                if not base_offset <= offset <= last_offset:
+                    break
+                if last_offset >= limit or (count and size + length > max_bytes):
+                    return entries[: count * ENTRY_SIZE], size, all_attributes, offset
+                count, size, offset = count + 1, size + length, last_offset + 1
+                all_attributes |= attributes
+            if offset >= limit or count * ENTRY_SIZE < len(entries):
                 break
             block_entries *= 4
-        if not selected:
+        if not count:
             raise CorruptIndex(self)
-        return raw, selected
+        return entries[: count * ENTRY_SIZE], size, all_attributes, offset
 
     def load_timestamps(self) -> Timestamps:
         """Updates `timestamps` from the index entries that it does not cover yet, and returns it."""
@@ -405,6 +390,23 @@ class Segment:
     def scanner(self, size: int) -> SegmentScanner:
         """Returns a scanner for the first `size` bytes of the data file."""
         return SegmentScanner(lambda position, length: self._files.read(self.data_path, position, length), size)
+
+
+def _fitting_batches(entries: bytes, data: ipc.Bytes, max_bytes: int) -> LogSlice | None:
+    """Returns the leading batches that are complete in `data` and fit the limit when decompressed, or the first one."""
+    parsed, count, total, end = parse_entries(entries), 0, 0, 0
+    for entry in parsed:
+        if end + entry.length > len(data):
+            break
+        size = message_size(data, end, entry)
+        if count and total + size > max_bytes:
+            break
+        count, total, end = count + 1, total + size, end + entry.length
+    if not count:
+        return None
+    return LogSlice(
+        entries[: count * ENTRY_SIZE], data[:end], parsed[0].base_offset, parsed[count - 1].last_offset + 1, total
+    )
 
 
 class SegmentWriter:

@@ -17,10 +17,12 @@ from rayqueue.errors import CorruptRecord, SchemaMismatch
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
+    ENTRY_SIZE,
     LOG_APPEND_TIME,
     SPARSE_BATCH,
     BatchHeader,
     BatchLayout,
+    count_valid_entries,
     entry_is_valid,
     pack_entry,
     parse_valid_entries,
@@ -185,3 +187,12 @@ def test_modules_for_the_coordinator_import_neither_arrow_nor_numpy() -> None:
         "assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+@pytest.mark.parametrize("row", [0, 31, 32, 63, 64, 69])
+def test_first_corrupt_index_entry_is_found_in_any_block(row):
+    headers = [BatchHeader(offset, offset, 1, 0, -1, -1, -1, 5, 5, 0, offset) for offset in range(70)]
+    entries = bytearray().join(pack_entry(header, 800 * header.base_offset, 800, 500) for header in headers)
+    assert count_valid_entries(bytes(entries)) == 70
+    entries[row * ENTRY_SIZE + 17] ^= 4
+    assert count_valid_entries(bytes(entries)) == row
