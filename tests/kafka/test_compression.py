@@ -1,0 +1,91 @@
+"""A Kafka consumer receives batches in the codec that the producer or the topic chose."""
+
+from __future__ import annotations
+
+import json
+
+import kafka
+import pyarrow as pa
+import pytest
+
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.records import CODECS
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT
+from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_batches
+
+ALL_CODECS = pytest.mark.parametrize("codec", CODECS[1:])
+SCHEMAS = pytest.mark.parametrize("schema", [None, pa.schema({"text": pa.string()})], ids=["untyped", "typed"])
+# Together the values need several of the 64 KiB blocks of snappy and lz4.
+TEXTS = [f"record {number} " * 100 for number in range(200)]
+VALUES = [json.dumps({"text": text}, separators=(",", ":")).encode() for text in TEXTS]
+
+
+def fetched_codecs(env, topic, version=FETCH_VERSION):
+    response = env.connect_to_leader(topic).call(apis.FETCH, fetch_request(topic, 0), version)
+    batches = parse_batches(response["responses"][0]["partitions"][0]["records"])
+    return {CODECS[batch.compression_type] for batch in batches}
+
+
+def assert_consumers_receive(env, topic, codec, values):
+    assert fetched_codecs(env, topic) == {codec}
+    assert [message.value() for message in env.kafka_read(topic)] == values
+    if not getattr(kafka.codec, f"has_{codec}")():
+        return  # kafka-python needs a further package for each codec except gzip.
+    consumer = kafka.KafkaConsumer(
+        bootstrap_servers=env.servers, auto_offset_reset="earliest", consumer_timeout_ms=TIMEOUT * 1000
+    )
+    try:
+        consumer.assign([kafka.TopicPartition(topic, 0)])
+        assert [next(consumer).value for _ in values] == values
+    finally:
+        consumer.close()
+
+
+@ALL_CODECS
+@SCHEMAS
+def test_codec_of_a_kafka_producer_is_kept(env, codec, schema):
+    topic = env.topic(schema=schema)
+    env.kafka_produce(topic, [{"value": value} for value in VALUES], compression_type=codec, linger_ms=1000)
+    assert_consumers_receive(env, topic, codec, VALUES)
+
+
+@pytest.mark.parametrize("codec", ["lz4", "zstd"])
+@SCHEMAS
+def test_codec_of_a_native_producer_is_kept(env, codec, schema):
+    topic, table = env.topic(schema=schema), pa.table({"text": TEXTS} if schema else {"value": VALUES})
+    env.producer(compression_type=codec).produce_batch(topic, table).result(TIMEOUT)
+    assert_consumers_receive(env, topic, codec, VALUES)
+
+
+@ALL_CODECS
+@pytest.mark.parametrize("protocol", ["kafka", "native"])
+def test_codec_of_the_topic_applies_to_both_kinds_of_producer(env, codec, protocol):
+    topic = env.topic(config={"compression.type": codec})
+    if protocol == "kafka":
+        env.connect_to_leader(topic).produce(topic, build_batch(VALUES))
+    else:
+        env.write_table(topic, pa.table({"value": VALUES}))
+    assert_consumers_receive(env, topic, codec, VALUES)
+
+
+def test_uncompressed_records_stay_uncompressed(env):
+    topic = env.topic()
+    env.connect_to_leader(topic).produce(topic, build_batch(VALUES))
+    assert fetched_codecs(env, topic) == {"none"}
+
+
+def test_zstd_needs_version_10(env):
+    topic = env.topic(config={"compression.type": "zstd"})
+    env.connect_to_leader(topic).produce(topic, build_batch(VALUES))
+    assert [fetched_codecs(env, topic, version) for version in (10, 9, 10)] == [{"zstd"}, {"none"}, {"zstd"}]
+
+
+@ALL_CODECS
+def test_compaction_keeps_the_codec(start_cluster, codec):
+    env = start_cluster(config={"log.retention.check.interval.ms": 20})
+    topic = env.topic(config={"cleanup.policy": "compact", "segment.ms": 50, "min.cleanable.dirty.ratio": 0})
+    records = [{"key": b"%d" % (number % 100), "value": value} for number, value in enumerate(VALUES)]
+    env.kafka_produce(topic, records, compression_type=codec, linger_ms=1000)
+    wait_until(lambda: len(env.read(topic)) == 100, TIMEOUT, "the compaction")
+    assert_consumers_receive(env, topic, codec, VALUES[100:])
