@@ -387,7 +387,7 @@ def test_only_the_session_epoch_decides_whether_a_fetch_is_full(env, session_id,
     env.fill(topic, 1)
     request = fetch_request(topic, 0) | {"session_id": session_id, "session_epoch": epoch}
     response = env.connect_to_leader(topic).call(apis.FETCH, request, 7)
-    expected = (0, 1) if is_full else (apis.ErrorCode.FETCH_SESSION_ID_NOT_FOUND, 0)
+    expected = (0, 1) if is_full else (apis.FetchSessionIdNotFound.code, 0)
     assert (response["error_code"], len(response["responses"])) == expected
 
 

@@ -114,7 +114,6 @@ class ErrorCode(enum.IntEnum):
     UNSUPPORTED_SASL_MECHANISM = 33
     POLICY_VIOLATION = 44
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
-    FETCH_SESSION_ID_NOT_FOUND = 70
     MEMBER_ID_REQUIRED = 79
     PREFERRED_LEADER_NOT_AVAILABLE = 80
     ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
@@ -159,10 +158,28 @@ class InvalidRequiredAcks(RayQueueError):
     code = 21
 
 
+class FetchSessionIdNotFound(RayQueueError):
+    """The fetch session does not exist, so the client must send a full request."""
+
+    code = 70
+
+
+class InvalidFetchSessionEpoch(RayQueueError):
+    """A fetch request is not the next one of its session."""
+
+    code = 71
+
+
 class UnknownTopicId(RayQueueError):
     """No topic has the id in the request."""
 
     code = 100
+
+
+class FetchSessionTopicIdError(RayQueueError):
+    """A fetch request identifies its topics in another way than its session does."""
+
+    code = 106
 
 
 class InvalidRegularExpression(RayQueueError):

@@ -136,6 +136,25 @@ def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> 
 # From the log to a consumer
 
 
+def to_kafka_quickly(slices: list[LogSlice], current: LogSchema, max_bytes: int) -> KafkaRun | None:
+    """Works like `StoredRecords.to_kafka` from the start of consecutive slices, if the work is bounded by the sizes.
+
+    It returns None unless the batches are intact and uncompressed, and have one layout of the current schema version.
+    """
+    data, entries = b"".join([one.data for one in slices]), b"".join([one.entries for one in slices])
+    parsed = parse_entries(entries)
+    first, mask = parsed[0], LAYOUT_ATTRIBUTES | COMPRESSION_MASK
+    forms = {(entry.schema_version, entry.attributes & mask) for entry in parsed}
+    if forms != {(current.version, first.attributes & LAYOUT_ATTRIBUTES)}:
+        return None
+    if codec.count_intact_batches(data, entries) < len(parsed):  # The positions also jump where a segment starts.
+        return None
+    if not current.typed:
+        return codec.to_kafka(data, entries, first.base_offset, max_bytes)
+    converter = current.cached_conversion(_create_converter, current)
+    return None if converter is None else converter.to_kafka(data, entries, first.base_offset, max_bytes)
+
+
 class StoredRecords:
     """Stored batches that have been checked and decompressed, from which fetches take one run after the other.
 

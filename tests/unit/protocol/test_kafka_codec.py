@@ -122,3 +122,14 @@ def test_number_of_array_elements_is_limited():
     count = codec.MAX_ELEMENTS + 1
     with pytest.raises(ProtocolError):
         schema.decode(struct.pack(">i", count) + bytes(2 * count))
+
+
+def test_large_message_is_encoded_and_decoded_in_steps():
+    _, schema = load_schemas(apis.FETCH.key, 12)
+    large = bytes(codec.MAX_COPIED_BYTES + 1)
+    partitions = [{"records": [b"a", large, b"b"]}] + [{}] * (3 * codec.ELEMENTS_PER_STEP)
+    message = {"responses": [{"topic": "t", "partitions": partitions}]}
+    data = schema.encode(message, bytearray())
+    assert len(list(schema.encode_in_steps(message, bytearray()))) == 3
+    assert len(list(schema.decode_in_steps(codec.Reader(memoryview(data), 0), False))) == 3
+    assert schema.decode(data)["responses"][0]["partitions"][0]["records"] == b"a" + large + b"b"

@@ -1,0 +1,262 @@
+"""Reads committed records as Kafka batches.
+
+A conversion starts exactly at the requested offset and stops at the client's limit. Small Arrow batches are joined, and
+large ones are split. Records that were stored with compression are sent in the codec that their producer or their topic
+chose.
+
+A read from disk needs a thread of the read pool. Three caches save reads, and each has one limit for the process:
+
+* Consumers at the end of a partition share the Kafka batches that the first of them has converted.
+* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.
+* The rest of a large Arrow batch is kept for the next fetch, which would otherwise read the whole batch again.
+
+Every entry has only committed records and belongs to one leader epoch, in which those records never change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import Generic, TypeVar
+
+from rayqueue.format import codec
+from rayqueue.format.segment import LogSlice
+from rayqueue.protocol.kafka import records
+from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_quickly
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.storage.log import Log
+
+V = TypeVar("V")
+
+MAX_SHARED_BYTES = 32 << 20
+MAX_WRITES_BYTES = 16 << 20
+TAIL_LIFETIME_S = 2.0
+MAX_REMAINDER_BYTES = 256 << 20
+REMAINDER_LIFETIME_S = 10.0
+# A partition keeps its small writes for this time after a Kafka consumer has last read up to its end.
+SUBSCRIPTION_LIFETIME_S = 30.0
+MAX_SUBSCRIPTIONS_BYTES = 16 << 20
+ENTRY_BYTES = 512  # The memory that an entry of a cache takes in addition to its records.
+
+# The loop converts stored batches of this size itself, because a thread switch would cost more than the work.
+MAX_INLINE_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
+MAX_INLINE_OUTPUT_BYTES = 4 * MAX_INLINE_BYTES  # JSON can be much larger than its columns.
+MAX_SHARED_PER_READ = 100
+
+
+@dataclass(slots=True)
+class Converted:
+    """Consecutive Kafka batches. Several responses can share them.
+
+    Attributes:
+        size: Their size, in bytes.
+        count: The number of records in them.
+        next_offset: The offset after them.
+    """
+
+    pieces: list[bytes]
+    size: int
+    count: int
+    next_offset: int
+
+
+class _ExpiringCache(Generic[V]):
+    """Keeps values for a fixed time. If their sizes exceed a limit, the oldest ones are removed earlier."""
+
+    def __init__(
+        self, context: ReplicaContext, max_bytes: int, lifetime_s: float, on_expiry: Callable[[V], None] | None = None
+    ) -> None:
+        self._context = context
+        self._max_bytes = max_bytes
+        self._lifetime_s = lifetime_s
+        self._on_expiry = on_expiry
+        self._entries: OrderedDict[Hashable, tuple[V, int, float]] = OrderedDict()  # With the size and the deadline.
+        self._size = 0
+
+    def get(self, key: Hashable) -> V | None:
+        entry = self._entries.get(key)
+        return None if entry is None else entry[0]
+
+    def take(self, key: Hashable) -> V | None:
+        """Removes and returns a value."""
+        if key not in self._entries:
+            return None
+        value, size, _ = self._entries.pop(key)
+        self._size -= size
+        return value
+
+    def put(self, key: Hashable, value: V, size: int) -> None:
+        self.take(key)
+        size += ENTRY_BYTES
+        while self._entries and self._size + size > self._max_bytes:
+            self._expire_oldest()
+        self._entries[key] = value, size, self._context.loop.time() + self._lifetime_s
+        self._size += size
+        self._context.tick(self._tick)
+
+    def _tick(self, now_s: float) -> bool:
+        while self._entries and next(iter(self._entries.values()))[2] <= now_s:
+            self._expire_oldest()
+        return bool(self._entries)
+
+    def _expire_oldest(self) -> None:
+        _, (value, size, _) = self._entries.popitem(last=False)
+        self._size -= size
+        if self._on_expiry is not None:
+            self._on_expiry(value)
+
+
+class _TailSubscription:
+    """Adds the small writes of a partition to a cache when they are committed, after which the partition drops them."""
+
+    mapped = True  # The partition need not keep large batches in memory for this subscriber.
+
+    def __init__(self, partition: Partition, writes: _ExpiringCache[LogSlice]) -> None:
+        self._partition = partition
+        self._writes = writes
+        partition.add_consumer(self)
+
+    def wake(self) -> None:
+        partition = self._partition
+        for offset, batches in partition.recent_batches.items():
+            if batches.next_offset > partition.high_watermark:
+                break
+            if batches.decompressed_size <= MAX_INLINE_BYTES:
+                size = len(batches.data) + len(batches.entries)
+                self._writes.put((partition, partition.leader_epoch, offset), batches, size)
+
+    def close(self) -> None:
+        self._partition.remove_consumer(self)
+
+
+class RecordReader:
+    """Reads the partitions of one replica actor for its Kafka consumers."""
+
+    def __init__(self, context: ReplicaContext) -> None:
+        self._shared = _ExpiringCache[Converted](context, MAX_SHARED_BYTES, TAIL_LIFETIME_S)
+        self._writes = _ExpiringCache[LogSlice](context, MAX_WRITES_BYTES, TAIL_LIFETIME_S)
+        self._remainders = _ExpiringCache[StoredRecords](context, MAX_REMAINDER_BYTES, REMAINDER_LIFETIME_S)
+        self._subscriptions = _ExpiringCache[_TailSubscription](
+            context, MAX_SUBSCRIPTIONS_BYTES, SUBSCRIPTION_LIFETIME_S, _TailSubscription.close
+        )
+        self._loop = context.loop
+        # The reads from disk that are in progress. The result is None if the read has failed.
+        self._reading: dict[Hashable, asyncio.Future[Converted | None]] = {}
+
+    async def read(self, partition: Partition, offset: int, limit: int, allows_zstd: bool) -> list[Converted]:
+        """Returns records from `offset` up to at most the current high watermark.
+
+        Args:
+            partition: A partition that this process leads.
+            offset: The first offset. It must be between the start of the log and the high watermark.
+            limit: The maximum size in bytes. Only a single record can exceed it.
+            allows_zstd: Whether the consumer can read that codec.
+
+        Raises:
+            RayQueueError: See `Partition.read_log`.
+        """
+        end = partition.high_watermark
+        form = partition, partition.leader_epoch, partition.topic.schemas.latest, allows_zstd
+        found: list[Converted] = []
+        while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((form, offset))):
+            if shared.size > limit:
+                if found:
+                    return found
+                break
+            found.append(shared)
+            offset, limit = shared.next_offset, limit - shared.size
+        if offset >= end:
+            return found
+        key = form, offset
+        converted = self._convert_writes(partition, offset, end, limit)
+        if converted is None:
+            read = partial(self._read_log, partition, offset, end, limit, allows_zstd)
+            converted = await self._read_once(key, read, limit)
+        if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:
+            self._shared.put(key, converted, converted.size)
+            subscription = self._subscriptions.get(partition) or _TailSubscription(partition, self._writes)
+            self._subscriptions.put(partition, subscription, 0)
+        return found if found and converted.size > limit else [*found, converted]
+
+    def _convert_writes(self, partition: Partition, offset: int, end: int, limit: int) -> Converted | None:
+        """Converts the records from `offset` to `end` if they are in memory and the work is small."""
+        writes, size, next_offset = [], 0, offset
+        while next_offset < end:
+            batches = self._writes.get((partition, partition.leader_epoch, next_offset))
+            if batches is None or (size := size + len(batches.data)) > MAX_INLINE_BYTES:
+                return None
+            writes.append(batches)
+            next_offset = batches.next_offset
+        max_bytes = min(limit, MAX_INLINE_OUTPUT_BYTES) - records.HEADER_SIZE
+        run = to_kafka_quickly(writes, partition.topic.schemas.current, max_bytes)
+        if run is None or run.next_offset < end:
+            return None
+        return Converted(records.write_batch(run), records.HEADER_SIZE + len(run.payload), run.count, end)
+
+    async def _read_once(self, key: Hashable, read: Callable[[], Awaitable[Converted]], limit: int) -> Converted:
+        """Calls `read`, unless another consumer is reading the same records and its result fits the limit."""
+        if key in self._reading:
+            converted = await asyncio.shield(self._reading[key])
+            return converted if converted is not None and converted.size <= limit else await read()
+        self._reading[key], converted = self._loop.create_future(), None
+        try:
+            converted = await read()
+        finally:
+            self._reading.pop(key).set_result(converted)
+        return converted
+
+    async def _read_log(self, partition: Partition, offset: int, end: int, limit: int, allows_zstd: bool) -> Converted:
+        epoch = partition.leader_epoch
+        stored = self._remainders.take((partition, epoch, offset))
+        converted, remainder = await partition.read_log(partial(_convert, stored, offset, end, limit, allows_zstd))
+        if remainder is not None:
+            self._remainders.put((partition, epoch, converted.next_offset), remainder, remainder.size)
+        return converted
+
+
+def _convert(
+    stored: StoredRecords | None, offset: int, end: int, limit: int, allows_zstd: bool, log: Log
+) -> tuple[Converted, StoredRecords | None]:
+    """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
+
+    Args:
+        stored: The batches from `offset` on, if an earlier fetch has read them.
+        offset: The first offset.
+        end: The high watermark.
+        limit: The maximum size before compression. Only a single record can exceed it.
+        allows_zstd: Whether the consumer can read that codec.
+        log: The partition's log.
+
+    Returns:
+        The Kafka batches, and the batches that were read if some of their records did not fit.
+    """
+    pieces: list[bytes] = []
+    uncompressed_size, count, empty_run = 0, 0, None
+    while not pieces or stored is not None:
+        if stored is None:
+            if (found := log.read(offset, max(1, limit), end)) is None:
+                break
+            stored = StoredRecords(found, log.schemas)
+        available = limit - uncompressed_size - records.HEADER_SIZE
+        run = stored.to_kafka(offset, available)
+        if pieces and run.count and len(run.payload) > available:
+            break
+        if run.count:
+            is_readable = stored.codec != "zstd" or allows_zstd
+            pieces += records.write_batch(run, stored.codec if is_readable else "none")
+            uncompressed_size += records.HEADER_SIZE + len(run.payload)
+            count += run.count
+        else:
+            empty_run = run
+        offset = run.next_offset
+        if offset >= stored.next_offset:
+            stored = None
+        elif pieces and uncompressed_size >= limit * 3 // 4:  # The run has probably ended at the limit.
+            break
+    if not pieces and empty_run is not None:
+        pieces = records.write_batch(empty_run)
+    return Converted(pieces, sum(map(len, pieces)), count, offset), stored
