@@ -5,7 +5,7 @@ A message is a dict whose keys are kio's field names, so that one handler can se
 * A decoded message lacks the keys of the fields that its version lacks.
 * A message that is encoded may omit keys, which get their defaults. Keys that the version lacks are ignored.
 * Durations and times are integers in milliseconds, UUIDs are 16 bytes, and arrays are lists.
-* Bytes that are encoded can be a list of pieces. Large pieces are not copied.
+* Bytes that are encoded can be a list of pieces, which saves a copy.
 
 Each version of a message is compiled to one Python function for reading and one for writing, because a call for each
 field would cost more than the handling of a small request. Only kio's schemas determine the source code. The functions
@@ -35,14 +35,12 @@ from rayqueue.errors import ProtocolError
 Message = dict[str, Any]
 T = TypeVar("T")
 Steps = Generator[None, None, T]
-Pieces = list[bytes | bytearray]
 
 MAX_STRING_BYTES = 2**15 - 1
 # The limit for all array elements and tagged fields of a message together. It bounds the memory of a decoded request,
 # and the time of a handler that passes over it in one step.
 MAX_ELEMENTS = 25_000
 ELEMENTS_PER_STEP = 100
-MAX_COPIED_BYTES = 64 << 10
 
 _FIXED_FORMATS = {
     "bool": "?",
@@ -123,12 +121,12 @@ class Schema:
             raise ProtocolError(f"A string in the {self.name} is not valid UTF-8.") from None
         return message
 
-    def encode(self, message: Message, prefix: bytearray) -> bytearray:
-        """Returns `prefix` followed by a message."""
-        return bytearray().join(_finish(self._write(prefix.copy(), message)))
+    def encode(self, message: Message, output: bytearray) -> bytearray:
+        """Appends a message to `output`, and returns `output`."""
+        return _finish(self._write(output, message))
 
-    def encode_in_steps(self, message: Message, output: bytearray) -> Steps[Pieces]:
-        """Returns the pieces of a message. The first one is `output`, to which the start of the message is appended."""
+    def encode_in_steps(self, message: Message, output: bytearray) -> Steps[bytearray]:
+        """Appends a message to `output`, like `encode`."""
         return self._write(output, message)
 
 
@@ -186,7 +184,7 @@ class _Type(Protocol):
     """Generates the code for the values of one type.
 
     The code for reading has the variables `reader`, its `data`, and the position `at`. The code for writing appends to
-    the bytearray `output`, which follows the finished `pieces`. Both count the `structures` in arrays.
+    the bytearray `output`. Both count the `structures` in arrays.
     """
 
     def read(self, source: _Source, target: str) -> None:
@@ -198,7 +196,7 @@ class _Type(Protocol):
 
 class _Functions(NamedTuple):
     read: Callable[[Reader], Steps[Any]]
-    write: Callable[[bytearray, Any], Steps[Pieces]]
+    write: Callable[[bytearray, Any], Steps[bytearray]]
 
 
 def _compile(kind: _Type, name: str) -> _Functions:
@@ -208,9 +206,9 @@ def _compile(kind: _Type, name: str) -> _Functions:
         kind.read(source, "value")
         source.add("reader.position = at", "return value", "yield")  # A type without arrays needs a generator too.
     with source.block("def write(output, value):"):
-        source.add("pieces, structures = [], 0")
+        source.add("structures = 0")
         kind.write(source, "value")
-        source.add("return [*pieces, output]", "yield")
+        source.add("return output", "yield")
     exec(compile("\n".join(source.lines), f"<Kafka's {name}>", "exec"), source.objects)
     return _Functions(source.objects["read"], source.objects["write"])
 
@@ -312,10 +310,7 @@ class _Binary(NamedTuple):
             source.add(f"parts = {value} if type({value}) is list else [{value}]")
             self.length.write(source, "(sum(map(len, parts)) if parts else 0)")
             with source.block("for part in parts:"):
-                with source.block(f"if len(part) <= {MAX_COPIED_BYTES}:"):
-                    source.add("output += part")
-                with source.block("else:"):
-                    source.add("pieces += output, part", "output = bytearray()")
+                source.add("output += part")
 
 
 class _Array(NamedTuple):
@@ -520,7 +515,7 @@ def _write_tagged_fields(output: bytearray, known: _TaggedFields, message: Messa
     present = [(tag, functions, message[name]) for tag, (name, functions) in known.items() if name in message]
     _write_varint(output, len(present))
     for tag, functions, value in present:
-        encoded = b"".join(_finish(functions.write(bytearray(), value)))
+        encoded = _finish(functions.write(bytearray(), value))
         _write_varint(output, tag)
         _write_varint(output, len(encoded))
         output += encoded

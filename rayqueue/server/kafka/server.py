@@ -30,7 +30,7 @@ from rayqueue.net.scheduler import Principal
 from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Pieces, Reader, Schema, Steps, load_schemas
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
@@ -132,7 +132,7 @@ class _PendingResponse:
     correlation_id: int
     schema: Schema
     started_s: float
-    frame: Pieces | None = None
+    frame: bytes | bytearray | None = None
 
 
 @types.coroutine
@@ -294,17 +294,17 @@ class KafkaSession:
     def _respond(self, pending: _PendingResponse, response: Message | None) -> Steps[None]:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
         if response is None or self._connection.closed:
-            pending.frame = []
+            pending.frame = b""
         else:
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
             header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)
             frame = yield from pending.schema.encode_in_steps(response, header)
-            _RESPONSE_HEADER.pack_into(header, 0, sum(map(len, frame)) - SIZE.size, pending.correlation_id)
+            _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
             pending.frame = frame
         while self._pending and (ready := self._pending[0].frame) is not None:
             sent = self._pending.popleft()
-            self._connection.write(ready)
+            self._connection.write([ready])
             self._actor.server.kafka_request_durations[sent.api.name].observe(time.perf_counter() - sent.started_s)
 
     def _fail(self, api: KafkaApi, error: Exception) -> None:

@@ -126,10 +126,9 @@ def test_number_of_array_elements_is_limited():
 
 def test_large_message_is_encoded_and_decoded_in_steps():
     _, schema = load_schemas(apis.FETCH.key, 12)
-    large = bytes(codec.MAX_COPIED_BYTES + 1)
-    partitions = [{"records": [b"a", large, b"b"]}] + [{}] * (3 * codec.ELEMENTS_PER_STEP)
+    partitions = [{"records": [b"a", b"b"]}] + [{}] * (3 * codec.ELEMENTS_PER_STEP)
     message = {"responses": [{"topic": "t", "partitions": partitions}]}
     data = schema.encode(message, bytearray())
     assert len(list(schema.encode_in_steps(message, bytearray()))) == 3
     assert len(list(schema.decode_in_steps(codec.Reader(memoryview(data), 0), False))) == 3
-    assert schema.decode(data)["responses"][0]["partitions"][0]["records"] == b"a" + large + b"b"
+    assert schema.decode(data)["responses"][0]["partitions"][0]["records"] == b"ab"
