@@ -342,6 +342,12 @@ RAYQUEUE_FAMILIES = (
         "Replicas that joined the ISR of a partition that the replica actor leads.",
         "isr_expands",
     ),
+    _replica(
+        "rayqueue_incremental_fetch_sessions",
+        "gauge",
+        "Number of incremental fetch sessions of Kafka consumers.",
+        "fetch_sessions",
+    ),
     _traffic("records_in", "Records that producers have written."),
     _traffic("bytes_in", "Stored bytes of the batches that producers have written."),
     _traffic("records_rescued", "Records from Kafka clients that did not fit the schema of a lenient topic."),

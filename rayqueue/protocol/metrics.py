@@ -54,12 +54,14 @@ class ReplicationCounters(ApiMessage):
         isr_shrinks: The number of replicas that left the ISR of a partition that it leads.
         isr_expands: The number of replicas that joined such an ISR.
         flushes: The durations of the fsyncs of its logs.
+        fetch_sessions: The number of fetch sessions that Kafka consumers have at present.
     """
 
     elections: int = 0
     isr_shrinks: int = 0
     isr_expands: int = 0
     flushes: Histogram = msgspec.field(default_factory=Histogram)
+    fetch_sessions: int = 0
 
 
 class ReplicaMetrics(ApiMessage):

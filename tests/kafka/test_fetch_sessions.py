@@ -131,9 +131,11 @@ def test_new_session_replaces_the_old_one_and_ends_with_its_connection(env):
     session.fetch({0: 0, 1: 0, 2: 0})
     assert watchers(env) == 3
     assert session.fetch({0: 0}, session_epoch=0) == {0: []}
-    assert watchers(env) == 1
+    counters = env.cluster._replicas[0, 0].manager.context.counters
+    assert (watchers(env), counters.fetch_sessions) == (1, 1)
     session.connection.close()
     wait_until(lambda: not watchers(env), TIMEOUT)
+    assert counters.fetch_sessions == 0
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SESSIONS", 1), ("MAX_CACHE_BYTES", 800)])

@@ -72,7 +72,7 @@ class FetchApi:
     def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
         self._partitions = partitions
         self._context = partitions.manager.context
-        self._sessions = FetchSessionCache(self._context.loop)
+        self._sessions = FetchSessionCache(self._context)
         self._reader = RecordReader(self._context)
         server.register(apis.FETCH, self._fetch)
 

@@ -26,6 +26,7 @@ from rayqueue.protocol.kafka.apis import (
 from rayqueue.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Message
 from rayqueue.server.kafka.partitions import topic_key
 from rayqueue.server.kafka.server import KafkaRequest
+from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 
 NO_SESSION = 0
@@ -156,8 +157,9 @@ class FetchSessionCache:
     which there is no room sends full requests, and asks for a session again with each of them.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+    def __init__(self, context: ReplicaContext) -> None:
+        self._loop = context.loop
+        self._counters = context.counters
         # Each session with the size that it is charged. The least recently used one is first.
         self._sessions: OrderedDict[ServerConnection, tuple[KafkaFetchSession, int]] = OrderedDict()
         self._size = 0
@@ -213,6 +215,7 @@ class FetchSessionCache:
         session.id = session_id
         self._sessions[connection] = session, session.size
         self._size += session.size
+        self._counters.fetch_sessions = len(self._sessions)
         if connection not in self._watched_connections:
             self._watched_connections.add(connection)
             connection.on_close(partial(self._connection_closed, connection))
@@ -222,6 +225,7 @@ class FetchSessionCache:
         if connection in self._sessions:
             session, size = self._sessions.pop(connection)
             self._size -= size
+            self._counters.fetch_sessions = len(self._sessions)
             session.id = NO_SESSION
             session.wake()
             session.close_if_unused()
