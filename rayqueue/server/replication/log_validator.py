@@ -48,6 +48,7 @@ from rayqueue.format.batch_header import (
     parse_valid_entries,
 )
 from rayqueue.format.batches import encode_batch, int64_values
+from rayqueue.format.column_types import offset_width
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.projection import layout_converter
@@ -259,6 +260,9 @@ def _decode(template: tuple[bytes, bytes], body: pa.Buffer, schema: LogSchema, s
     except (pa.ArrowException, OSError) as error:
         columns = ", ".join(stored.names)
         raise SchemaMismatch(f"The batch is not a valid record batch with columns {columns}: {error}") from error
+    for index, kind in enumerate(stored.types):
+        if kind.num_fields:
+            _check_empty_arrays(records.column(index))
     schema.check_rows(records)
     for column in schema.extension_columns:
         try:
@@ -266,6 +270,21 @@ def _decode(template: tuple[bytes, bytes], body: pa.Buffer, schema: LogSchema, s
         except (ValueError, pa.ArrowException) as error:
             raise SchemaMismatch(f"The column {column.field.name} ({column}) is invalid: {error}.") from error
     return records
+
+
+def _check_empty_arrays(array: pa.Array) -> None:
+    """Checks the one offset of each empty array, at any depth.
+
+    Arrow's validation skips this offset, but `nbytes` follows it and can then crash the process.
+    """
+    kind = array.type
+    has_offsets = kind.num_buffers == (2 if kind.num_fields else 3)  # The others are the bitmap and the bytes.
+    if has_offsets and not len(array):
+        offset = bytes((array.buffers()[1] or b"")[: offset_width(kind)])
+        if not offset or (kind.num_fields and int.from_bytes(offset, "little") > len(array.values)):
+            raise SchemaMismatch(f"An empty array of the type {kind} has no valid offset. Give it the offset 0.")
+    for index in range(kind.num_fields):
+        _check_empty_arrays(array.field(index) if pa.types.is_struct(kind) else array.values)
 
 
 def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:

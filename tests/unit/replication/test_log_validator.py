@@ -421,3 +421,37 @@ def test_follower_detects_every_flipped_bit_and_missing_byte() -> None:
 def test_follower_rejects_an_unknown_batch_version() -> None:
     with pytest.raises(UnsupportedVersion):
         parse_log_batches(*replicated(with_version(batch(0), 3)))
+
+
+@pytest.mark.parametrize(
+    ("item", "offset"),
+    [
+        (pa.string(), None),
+        (pa.list_(pa.int8()), None),
+        (pa.large_list(pa.string()), 1 << 40),
+        (pa.map_(pa.string(), pa.int8()), 1 << 30),
+    ],
+    ids=str,
+)
+def test_empty_array_without_a_valid_offset_is_rejected(item: pa.DataType, offset: int | None) -> None:
+    """Arrow considers such an array valid, but it crashes the process that measures it."""
+    schema = typed_schema({"items": pa.list_(pa.struct({"x": item}))}).stored()
+    data = bytearray(serialize(pa.record_batch([[[]], [NOW]], schema=schema)))
+    validator_of(schema).validate(describe(bytes(data), 1, version=1), data, CONFIG, NOW)
+    message = ipc.split_message(pa.py_buffer(bytes(data)))
+    described_at = data.index(message.buffers) + 16 * 4  # The offsets of x are buffer 4.
+    position, length = struct.unpack_from("<qq", data, described_at)
+    if offset is None:
+        struct.pack_into("<q", data, described_at + 8, 0)
+    else:
+        start = len(message.header) + position
+        data[start : start + length] = offset.to_bytes(length, "little")
+    pa.ipc.read_record_batch(bytes(data), schema).validate(full=True)
+    with pytest.raises(SchemaMismatch):
+        validator_of(schema).validate(describe(bytes(data), 1, version=1), data, CONFIG, NOW)
+
+
+def test_empty_slice_of_nested_lists_is_accepted() -> None:
+    lists = pa.array([[[["a", "b"], ["c"]]], [], [[["d"]]]])
+    schema = typed_schema({"items": lists.type}).stored()
+    validate(pa.record_batch([lists.slice(1, 1), [NOW]], schema=schema))
