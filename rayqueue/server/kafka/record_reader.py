@@ -46,6 +46,8 @@ ENTRY_BYTES = 512  # The memory that an entry of a cache takes in addition to it
 MAX_INLINE_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
 MAX_INLINE_OUTPUT_BYTES = 4 * MAX_INLINE_BYTES  # JSON can be much larger than its columns.
 MAX_SHARED_PER_READ = 100
+# The limit for one conversion on the read pool. A larger one could take so long that it looks like a hanging disk.
+MAX_READ_BYTES = 16 << 20 if codec.NAME == "compiled" else 1 << 20
 
 
 @dataclass(slots=True)
@@ -174,7 +176,7 @@ class RecordReader:
         key = form, offset
         converted = self._convert_writes(partition, offset, end, limit)
         if converted is None:
-            read = partial(self._read_log, partition, offset, end, limit, allows_zstd)
+            read = partial(self._read_log, partition, offset, end, min(limit, MAX_READ_BYTES), allows_zstd)
             converted = await self._read_once(key, read, limit)
         if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:
             self._shared.put(key, converted, converted.size)
