@@ -21,6 +21,7 @@ from rayqueue.net import framing
 from rayqueue.protocol import controller, groups
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
@@ -179,6 +180,14 @@ def test_kafka_consumers_that_stop_reading(world: World) -> None:
     body = fetch_request("wide", 0, partition_max_bytes=16 << 20) | {"max_bytes": 16 << 20}
     for number in range(301):
         flood.add(address, KAFKA_GREETING, request_frame(apis.FETCH, FETCH_VERSION, body), reads=number == 300)
+    world.run(flood)
+
+
+def test_kafka_fetch_sessions(world: World, connections: int) -> None:
+    partitions = [{"partition": index} for index in range(MAX_ELEMENTS - 1)]
+    body = {"session_epoch": 0, "topics": [{"topic": "wide", "partitions": partitions}]}
+    flood, frame = Flood(), request_frame(apis.FETCH, FETCH_VERSION, body)
+    flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, [frame])
     world.run(flood)
 
 
