@@ -174,7 +174,7 @@ def test_rejected_batch_gets_an_error_code_and_no_offset(env):
 
 def test_batches_beyond_the_work_limit_of_a_request_fail_with_a_retriable_error(env, monkeypatch):
     monkeypatch.setattr(produce, "MAX_WORK_BYTES", 10_000)
-    monkeypatch.setattr(produce, "MAX_INLINE_BYTES", 0)
+    monkeypatch.setattr(produce, "MAX_INLINE_REQUEST_BYTES", 0)
     topic = env.topic()
     body = produce_request(topic, build_batch([bytes(6_000)]))
     body["topic_data"][0]["partition_data"] *= 3

@@ -26,7 +26,7 @@ def list_offset(connection, topic, timestamp):
     return found["offset"], found["timestamp"]
 
 
-@pytest.mark.parametrize("count", [1, 400])  # A large batch takes the vectorized path.
+@pytest.mark.parametrize("count", [1, 400])
 def test_both_protocols_write_and_read_times_before_1970(env, count):
     topic = env.topic()
     connection = env.connect_to_leader(topic)

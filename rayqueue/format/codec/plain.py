@@ -53,6 +53,7 @@ from rayqueue.format.codec.types import (
     JsonLayout,
     KafkaRun,
     Records,
+    run_key,
 )
 from rayqueue.format.ipc import Bytes
 
@@ -406,7 +407,7 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
     has_append_time = bool(first.attributes & LOG_APPEND_TIME)
     run = KafkaRun(b"", 0, -1, offset, NO_TIMESTAMP, NO_TIMESTAMP, first.leader_epoch, has_append_time)
     for entry in parsed[start:]:
-        if _run_key(entry) != _run_key(first):
+        if run_key(entry) != run_key(first) or _encoding(entry) != _encoding(first):
             break
         columns = _RecordColumns(
             _Message(_message_of(_view(data), entry, parsed[0])), entry.attributes & SPARSE_BATCH > 0
@@ -427,10 +428,9 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
     return run
 
 
-def _run_key(entry: IndexEntry) -> tuple[object, ...]:
-    """Returns a value that is equal for stored batches which can share a Kafka batch."""
-    append_time = entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
-    return entry.leader_epoch, append_time, entry.layout, entry.attributes & COMPRESSION_MASK
+def _encoding(entry: IndexEntry) -> tuple[object, int]:
+    """Returns the layout and the compression of a stored batch."""
+    return entry.layout, entry.attributes & COMPRESSION_MASK
 
 
 def _rows_from(columns: _RecordColumns, entry: IndexEntry, offset: int) -> Iterator[tuple[int, int]]:

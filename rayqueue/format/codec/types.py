@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from rayqueue.format.batch_header import LOG_APPEND_TIME, IndexEntry
 from rayqueue.format.ipc import Bytes
 
 HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
@@ -71,6 +72,11 @@ class KafkaRun(msgspec.Struct, gc=False):
     max_timestamp: int
     leader_epoch: int
     log_append_time: bool
+
+
+def run_key(entry: IndexEntry) -> tuple[int, int | None]:
+    """Returns a stored batch's leader epoch and append time. A Kafka batch, and so a `KafkaRun`, has one of each."""
+    return entry.leader_epoch, entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
 
 
 class JsonKind(enum.IntEnum):

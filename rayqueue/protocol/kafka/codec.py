@@ -12,6 +12,24 @@ field would cost more than the handling of a small request. Only kio's schemas d
 are generators that yield after every `ELEMENTS_PER_STEP` structures, so that a server can do other work in the middle
 of a large message.
 
+For a structure with two int32 fields and an array, the function for reading looks like this, with other names::
+
+    def read(reader):
+        data, at, structures = reader.data, reader.position, 0
+        first, second, = unpack_two_int32(data, at)  # _Struct reads adjacent _Fixed fields in one call.
+        at += 8
+        length, = unpack_int32(data, at)             # _Length.reading
+        at += 4
+        if length < 0:
+            items = None
+        else:
+            items = []                               # _Array.read
+            for _ in reader.count_elements(length):
+                ...                                  # The code of the element's type.
+        value = {"first": first, "second": second, "items": items}
+        reader.position = at
+        return value
+
 kio's own reader is not used, because it rejects unknown tagged fields (KIP-482) and cannot limit the number of objects
 that a request creates. Its writer is the oracle for the tests of this module.
 """
@@ -73,8 +91,8 @@ class Reader:
         self.position = position
         self.elements = 0
 
-    def count(self, elements: int) -> range:
-        """Charges the elements of an array to the limit, and returns their positions."""
+    def count_elements(self, elements: int) -> range:
+        """Counts the elements of an array towards `MAX_ELEMENTS`, and returns a range for the loop over them."""
         self.elements += elements
         if self.elements > MAX_ELEMENTS:
             raise ProtocolError(f"The message has more than {MAX_ELEMENTS} array elements.")
@@ -147,7 +165,7 @@ def _finish(steps: Steps[T]) -> T:
             return result
 
 
-# Compiling
+# Generating the functions
 
 
 class _Source:
@@ -184,7 +202,8 @@ class _Type(Protocol):
     """Generates the code for the values of one type.
 
     The code for reading has the variables `reader`, its `data`, and the position `at`. The code for writing appends to
-    the bytearray `output`. Both count the `structures` in arrays.
+    the bytearray `output`. Both count the structures in arrays in the variable `structures`, to decide when to yield.
+    The `read` and `write` methods run once for each version, and their arguments are the names of variables.
     """
 
     def read(self, source: _Source, target: str) -> None:
@@ -200,11 +219,12 @@ class _Functions(NamedTuple):
 
 
 def _compile(kind: _Type, name: str) -> _Functions:
+    """Generates the two functions for a type. Their final `yield` never runs, but makes each of them a generator."""
     source = _Source()
     with source.block("def read(reader):"):
         source.add("data, at, structures = reader.data, reader.position, 0")
         kind.read(source, "value")
-        source.add("reader.position = at", "return value", "yield")  # A type without arrays needs a generator too.
+        source.add("reader.position = at", "return value", "yield")
     with source.block("def write(output, value):"):
         source.add("structures = 0")
         kind.write(source, "value")
@@ -235,7 +255,10 @@ class _Fixed(NamedTuple):
 
 
 class _Length(NamedTuple):
-    """The length before a string, bytes or an array. It is -1 for a null. `format` applies unless it is a varint."""
+    """The length before a string, bytes or an array. It is -1 for a null.
+
+    A flexible version stores the length plus one as an unsigned varint (KIP-482). The others use the `struct` format.
+    """
 
     format: str
     is_varint: bool
@@ -246,7 +269,7 @@ class _Length(NamedTuple):
         """Adds the code that reads `length`. The code inside the `with` statement runs unless the value is null."""
         if self.is_varint:
             source.add("length = data[at] - 1", "at += 1")
-            with source.block("if length >= 0x7F:"):
+            with source.block("if length >= 0x7F:"):  # The varint has more than one byte.
                 source.add(f"length, at = {source.refer(_read_varint)}(data, at - 1)", "length -= 1")
         else:
             _read_fixed(source, self.format, ["length"])
@@ -320,19 +343,20 @@ class _Array(NamedTuple):
     def read(self, source: _Source, target: str) -> None:
         with self.length.reading(source, target):
             source.add(f"{target} = []")
-            with source.block("for _ in reader.count(length):"):
+            with source.block("for _ in reader.count_elements(length):"):
                 self.element.read(source, element := source.variable())
                 source.add(f"{target}.append({element})")
-                self._end_step(source)
+                self._yield_periodically(source)
 
     def write(self, source: _Source, value: str) -> None:
         with self.length.writing(source, value):
             self.length.write(source, f"len({value})")
             with source.block(f"for {(element := source.variable())} in {value}:"):
                 self.element.write(source, element)
-                self._end_step(source)
+                self._yield_periodically(source)
 
-    def _end_step(self, source: _Source) -> None:
+    def _yield_periodically(self, source: _Source) -> None:
+        """Adds the code that yields after every `ELEMENTS_PER_STEP` structures."""
         if isinstance(self.element, _Struct):
             source.add("structures += 1", f"if not structures % {ELEMENTS_PER_STEP}: yield")
 
@@ -355,24 +379,24 @@ class _Struct(NamedTuple):
 
     def read(self, source: _Source, target: str) -> None:
         variables = {field.name: source.variable() for field in self.fields}
-        for formats, run in self._runs():
+        for formats, fields in self._field_groups():
             if formats:
-                _read_fixed(source, formats, [variables[field.name] for field in run])
+                _read_fixed(source, formats, [variables[field.name] for field in fields])
             else:
-                run[0].kind.read(source, variables[run[0].name])
+                fields[0].kind.read(source, variables[fields[0].name])
         source.add(f"{target} = {{{', '.join(f'{name!r}: {variable}' for name, variable in variables.items())}}}")
         if self.tagged is not None:
             read = f"{source.refer(_read_tagged_fields)}(reader, at, {source.refer(self.tagged)}, {target})"
             source.add(f"at = {read} if data[at] else at + 1")
 
     def write(self, source: _Source, value: str) -> None:
-        for formats, run in self._runs():
-            values = [f"{value}.get({field.name!r}, {source.refer(field.default)})" for field in run]
+        for formats, fields in self._field_groups():
+            values = [f"{value}.get({field.name!r}, {source.refer(field.default)})" for field in fields]
             if formats:
                 _write_fixed(source, formats, values)
             else:
                 source.add(f"{(variable := source.variable())} = {values[0]}")
-                run[0].kind.write(source, variable)
+                fields[0].kind.write(source, variable)
         if self.tagged:
             with source.block(f"if {' or '.join(f'{name!r} in {value}' for name, _ in self.tagged.values())}:"):
                 source.add(f"{source.refer(_write_tagged_fields)}(output, {source.refer(self.tagged)}, {value})")
@@ -380,14 +404,17 @@ class _Struct(NamedTuple):
         elif self.tagged is not None:
             source.add("output.append(0)")
 
-    def _runs(self) -> Iterator[tuple[str, list[_Field]]]:
-        """Yields consecutive fields of fixed sizes with their formats, and each other field by itself with ""."""
+    def _field_groups(self) -> Iterator[tuple[str, list[_Field]]]:
+        """Yields the fields in groups, each with its format for `struct`.
+
+        Adjacent fields of fixed sizes form one group. Any other field is a group by itself, with an empty format.
+        """
         for is_fixed, group in groupby(self.fields, lambda field: isinstance(field.kind, _Fixed)):
-            run = list(group)
+            fields = list(group)
             if is_fixed:
-                yield "".join(field.kind.format for field in run if isinstance(field.kind, _Fixed)), run
+                yield "".join(field.kind.format for field in fields if isinstance(field.kind, _Fixed)), fields
             else:
-                yield from (("", [field]) for field in run)
+                yield from (("", [field]) for field in fields)
 
 
 class _NullableStruct(NamedTuple):
@@ -497,7 +524,7 @@ def _read_tagged_fields(reader: Reader, at: int, known: _TaggedFields, message: 
     if not data[at]:
         return at + 1
     field_count, at = _read_varint(data, at)
-    for _ in reader.count(field_count):
+    for _ in reader.count_elements(field_count):
         tag, at = _read_varint(data, at)
         size, reader.position = _read_varint(data, at)
         at = reader.position + size

@@ -2,12 +2,14 @@
 
 The codec converts only uncompressed messages, so this module adds and removes compression with Arrow. It also decides
 between the two converters for JSON. The extension converts what it can, and `JsonCodec` converts or rejects the rest.
+
+The functions whose names end in `_inline` may run on the event loop. They return None if the work could be slow, and
+the caller then uses a thread. A *run* is a sequence of records that can share one Kafka batch.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from itertools import takewhile
 
 import msgspec
 import numpy as np
@@ -31,7 +33,7 @@ from rayqueue.format.batch_header import (
     parse_entries,
 )
 from rayqueue.format.batches import decode, encode_batch, offsets_of, serialize_batch, unpack_entries, with_offsets
-from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaRun
+from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaRun, run_key
 from rayqueue.format.json_layout import json_layout
 from rayqueue.format.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schemas import DEFAULT_SCHEMA
@@ -39,13 +41,18 @@ from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
 from rayqueue.protocol.kafka.records import KafkaBatch
 
-# In a quick conversion, the nulls of a typed topic may take this many times the size of the records.
-_QUICK_NULL_FACTOR = 32
+# A field that the JSON omits still takes space in its column. On the event loop, such nulls may take this many times
+# the size of the records.
+_INLINE_NULL_FACTOR = 32
 _KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
 
 
 def _create_converter(stored: LogSchema, current: LogSchema) -> JsonConverter | None:
-    """Returns the extension's converter for two versions. This can be slow, so it must not run on the event loop."""
+    """Returns the extension's converter for rows of the `stored` version, whose JSON has the `current` fields.
+
+    It returns None without the extension, or if the extension does not support the schema. It can be slow, so it must
+    not run on the event loop.
+    """
     layout = json_layout(stored, current, MAX_VALUE_BYTES)
     return None if layout is None else codec.json_converter(layout)
 
@@ -101,7 +108,7 @@ def from_kafka(
     return ProducedBatch(records, message, ipc.wire_crc_of(message), attributes)
 
 
-def from_kafka_quickly(batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int) -> ProducedBatch | None:
+def from_kafka_inline(batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int) -> ProducedBatch | None:
     """Works like `from_kafka` if the work is proportional to the size of the batch. Otherwise it returns None."""
     if batch.codec != "none" or _codec_for(batch, config) != "none":
         return None
@@ -110,7 +117,7 @@ def from_kafka_quickly(batch: KafkaBatch, schema: LogSchema, config: TopicConfig
     if not schema.typed:
         records = codec.from_kafka(*arguments)
     elif (converter := schema.cached_conversion(_create_converter, schema)) is not None:
-        records = converter.from_kafka(*arguments, config.compacted, _QUICK_NULL_FACTOR * len(batch.payload))
+        records = converter.from_kafka(*arguments, config.compacted, _INLINE_NULL_FACTOR * len(batch.payload))
     return None if records is None else ProducedBatch(records, records.message, records.crc, records.optional_columns)
 
 
@@ -136,7 +143,7 @@ def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> 
 # From the log to a consumer
 
 
-def to_kafka_quickly(slices: list[LogSlice], current: LogSchema, max_bytes: int) -> KafkaRun | None:
+def to_kafka_inline(slices: list[LogSlice], current: LogSchema, max_bytes: int) -> KafkaRun | None:
     """Works like `StoredRecords.to_kafka` from the start of consecutive slices, if the work is bounded by the sizes.
 
     It returns None unless the batches are intact and uncompressed, and have one layout of the current schema version.
@@ -144,10 +151,11 @@ def to_kafka_quickly(slices: list[LogSlice], current: LogSchema, max_bytes: int)
     data, entries = b"".join([one.data for one in slices]), b"".join([one.entries for one in slices])
     parsed = parse_entries(entries)
     first, mask = parsed[0], LAYOUT_ATTRIBUTES | COMPRESSION_MASK
-    forms = {(entry.schema_version, entry.attributes & mask) for entry in parsed}
-    if forms != {(current.version, first.attributes & LAYOUT_ATTRIBUTES)}:
+    required = current.version, first.attributes & LAYOUT_ATTRIBUTES  # No compression bit is set.
+    if {(entry.schema_version, entry.attributes & mask) for entry in parsed} != {required}:
         return None
-    if codec.count_intact_batches(data, entries) < len(parsed):  # The positions also jump where a segment starts.
+    # This also fails for slices of two segments, because the positions in their entries are not consecutive.
+    if codec.count_intact_batches(data, entries) < len(parsed):
         return None
     if not current.typed:
         return codec.to_kafka(data, entries, first.base_offset, max_bytes)
@@ -156,16 +164,17 @@ def to_kafka_quickly(slices: list[LogSlice], current: LogSchema, max_bytes: int)
 
 
 class StoredRecords:
-    """Stored batches that have been checked and decompressed, from which fetches take one run after the other.
+    """Stored batches that have been checked and decompressed, which one or more fetches convert run by run.
 
     Args:
-        found: The batches as the log has returned them. Those from the first corrupt one on are left out.
+        found: The batches as the log has returned them. They have one layout, because they are from one segment. The
+            first corrupt batch and all later ones are left out.
         schemas: The versions of the topic's schema.
 
     Attributes:
         next_offset: The offset after the last batch.
-        codec: The codec of the first compressed batch by its name in Kafka, or "none". A consumer may lack the library
-            for any codec that its producers have not chosen, so it must not get another one.
+        codec: Kafka's name for the compression of the first compressed batch, or "none". Consumers receive this codec,
+            because they may lack the library for a codec that neither the producer nor the topic has chosen.
 
     Raises:
         CorruptRecord: The first batch is corrupt.
@@ -211,14 +220,18 @@ class StoredRecords:
                 return codec.to_kafka(self._data, self._entries, offset, max_bytes)
             converter = self._schema.conversion(_create_converter, self._schemas.current)
             run = converter and converter.to_kafka(self._data, self._entries, offset, max_bytes)
-            return run or self._write_json(offset, max_bytes)
+            return run or self._to_kafka_with_json_codec(offset, max_bytes)
         except CorruptRecord as error:
             if error.offset is not None:
                 raise
             raise CorruptRecord(f"A batch at or after offset {offset} is corrupt. {error}", offset=offset) from error
 
-    def _write_json(self, offset: int, max_bytes: int) -> KafkaRun:
-        """Is `to_kafka` with `JsonCodec`."""
+    def _to_kafka_with_json_codec(self, offset: int, max_bytes: int) -> KafkaRun:
+        """Converts a run of a typed topic that the extension has declined, or for which there is no converter.
+
+        `JsonCodec` converts the rows to untyped records. These become a stored batch with explicit offsets, which is
+        the input that `codec.to_kafka` requires.
+        """
         entries = parse_entries(self._entries)
         start = bisect_left(entries, offset, key=lambda entry: entry.last_offset)
         rows, header = self._join_run(entries, start)
@@ -249,8 +262,9 @@ class StoredRecords:
 
     def _join_run(self, entries: list[IndexEntry], start: int) -> tuple[pa.RecordBatch, BatchHeader]:
         """Joins the batches from `start` on that can share a Kafka batch. Returns their rows and a header for them."""
-        key = _run_key(entries[start])
-        stop = start + sum(1 for _ in takewhile(lambda row: _run_key(entries[row]) == key, range(start, len(entries))))
+        key, stop = run_key(entries[start]), start + 1
+        while stop < len(entries) and run_key(entries[stop]) == key:
+            stop += 1
         batches = self._decode(start, stop, check_crc=False)
         header = entries[start].header()
         header.last_offset = entries[stop - 1].last_offset
@@ -265,14 +279,8 @@ class StoredRecords:
         return parse_entries(self._entries[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE])[0]
 
 
-def _run_key(entry: IndexEntry) -> tuple[int, int | None]:
-    """Returns a value that is equal for batches which can share a Kafka batch."""
-    append_time = entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
-    return entry.leader_epoch, append_time
-
-
 def _stored_form(message: ipc.IpcMessage, header: BatchHeader, position: int) -> tuple[bytes, bytes]:
-    """Returns a message with stored metadata, and its index entry. Only the entry has the batch header."""
+    """Returns a message as a segment would store it, and its index entry. The message has an empty batch header."""
     metadata = ipc.EMPTY_HEADER.join(ipc.metadata_template(message))
     stored = b"".join((metadata, message.body))
     return stored, pack_entry(header, position, len(stored), len(metadata))

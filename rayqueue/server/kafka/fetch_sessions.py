@@ -30,12 +30,12 @@ from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import NO_EPOCH, Partition
 
 NO_SESSION = 0
-# A request with one of these epochs is a full fetch. Only the second one asks for a new session.
+# A request with one of these epochs is a full fetch. Only `INITIAL_EPOCH` asks for a new session.
 FINAL_EPOCH, INITIAL_EPOCH = -1, 0
 MAX_INT32 = 2**31 - 1
 FIRST_TOPIC_ID_VERSION = 13
 
-# The limits of one process. The first and the last one are Kafka's defaults.
+# The limits of one process. The number of sessions and the idle time are Kafka's defaults.
 MAX_SESSIONS = 1000
 MAX_CACHE_BYTES = 64 << 20
 MIN_EVICTION_IDLE_S = 120.0
@@ -68,7 +68,7 @@ class CachedPartition:
         self._watched: Partition | None = None
 
     def watch(self, partition: Partition | None) -> None:
-        """Reports the changes of this replica to the session from now on, in place of those of an earlier one."""
+        """Subscribes to the changes of a replica, and ends the previous subscription. None only ends it."""
         if partition is not self._watched:
             if self._watched is not None:
                 self._watched.remove_consumer(self)
@@ -77,6 +77,7 @@ class CachedPartition:
                 partition.add_consumer(self)
 
     def wake(self) -> None:
+        """Marks the partition as changed. The watched replica calls this."""
         self._session.changed[self] = None
         self._session.wake()
 
@@ -87,8 +88,8 @@ class KafkaFetchSession:
     Attributes:
         id: The id in the cache, or `NO_SESSION` if the session ends with the current request.
         next_epoch: The epoch that the next request must have.
-        changed: The partitions that a fetch must examine, in the order in which it serves them. The client has received
-            the current offsets of all others, and has no records to read from them.
+        changed: The partitions that a fetch must examine, in the order in which it serves them. The other partitions
+            have no new records, and the client has received their current offsets.
         size: The estimated memory of the partitions, in bytes.
         is_in_use: Whether a request is being handled.
         used_s: The loop's time at the start of the last request.
@@ -121,8 +122,9 @@ class KafkaFetchSession:
                 if not (count := count + 1) % ELEMENTS_PER_STEP:
                     await asyncio.sleep(0)
         if request.get("session_epoch", FINAL_EPOCH) > INITIAL_EPOCH and (topics := request["forgotten_topics_data"]):
-            async for place in in_steps((topic_key(topic), index) for topic in topics for index in topic["partitions"]):
-                if (cached := self.partitions.pop(place, None)) is not None:
+            forgotten = ((topic_key(topic), index) for topic in topics for index in topic["partitions"])
+            async for topic_partition in in_steps(forgotten):
+                if (cached := self.partitions.pop(topic_partition, None)) is not None:
                     self.size -= PARTITION_BYTES + sys.getsizeof(cached.key)
                     self.changed.pop(cached, None)
                     cached.watch(None)
@@ -191,7 +193,9 @@ class FetchSessionCache:
             session.next_epoch = epoch % MAX_INT32 + 1
         session.is_in_use, session.used_s = True, self._loop.time()
         await session.update(body)
-        if epoch != FINAL_EPOCH and not self._store(connection, session) and not is_full and session.partitions:
+        is_cached = epoch != FINAL_EPOCH and self._store(connection, session)
+        # A full fetch works without the cache, and an incremental one may end its session by removing all partitions.
+        if not is_cached and not is_full and session.partitions:
             self.release(session)
             raise FetchSessionIdNotFound(f"The fetch session {session_id} has become too large for the cache.")
         return session

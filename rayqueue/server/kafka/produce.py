@@ -38,7 +38,7 @@ WORK_BYTES_PER_ITEM = MAX_WORK_BYTES // MAX_ITEMS_PER_BATCH
 # Finding the values that do not fit the schema of a lenient topic can take this many times as long as a conversion.
 RESCUE_WORK_FACTOR = 8
 # The loop converts a request of this size itself, because a thread switch would cost more than the work.
-MAX_INLINE_BYTES = 256 << 10 if codec.NAME == "compiled" else 8 << 10
+MAX_INLINE_REQUEST_BYTES = 256 << 10 if codec.NAME == "compiled" else 8 << 10
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ class ProduceApi:
             key, topic["partition_responses"] = topic_key(topic), []
             entries += [(topic, key, entry) for entry in topic.pop("partition_data")]
         appends: list[_Append] = []
-        if len(entries) <= ITEMS_PER_STEP and request.size <= MAX_INLINE_BYTES:
+        if len(entries) <= ITEMS_PER_STEP and request.size <= MAX_INLINE_REQUEST_BYTES:
             for topic, key, entry in entries:
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             entries = []
@@ -108,7 +108,7 @@ class ProduceApi:
         for append in appends:
             schema = append.partition.topic.schemas.current
             try:
-                produced = conversion.from_kafka_quickly(append.source, schema, append.partition.config, now_ms)
+                produced = conversion.from_kafka_inline(append.source, schema, append.partition.config, now_ms)
             except RayQueueError:  # `_convert_all` reports the error.
                 return None
             if produced is None:

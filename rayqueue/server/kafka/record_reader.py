@@ -6,9 +6,9 @@ chose.
 
 A read from disk needs a thread of the read pool. Three caches save reads, and each has one limit for the process:
 
-* Consumers at the end of a partition share the Kafka batches that the first of them has converted.
-* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.
-* The rest of a large Arrow batch is kept for the next fetch, which would otherwise read the whole batch again.
+* *Shared conversions.* Consumers at the end of a partition receive the Kafka batches that the first one has converted.
+* *Writes.* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.
+* *Remainders.* The rest of a large Arrow batch is kept for the next fetch, which would otherwise read all of it again.
 
 Every entry has only committed records and belongs to one leader epoch, in which those records never change.
 """
@@ -25,7 +25,7 @@ from typing import Generic, TypeVar
 from rayqueue.format import codec
 from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
-from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_quickly
+from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
@@ -34,7 +34,7 @@ V = TypeVar("V")
 
 MAX_SHARED_BYTES = 32 << 20
 MAX_WRITES_BYTES = 16 << 20
-TAIL_LIFETIME_S = 2.0
+TAIL_LIFETIME_S = 2.0  # For shared conversions and for writes.
 MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
 # A partition keeps its small writes for this time after a Kafka consumer has last read up to its end.
@@ -43,9 +43,9 @@ MAX_SUBSCRIPTIONS_BYTES = 16 << 20
 ENTRY_BYTES = 512  # The memory that an entry of a cache takes in addition to its records.
 
 # The loop converts stored batches of this size itself, because a thread switch would cost more than the work.
-MAX_INLINE_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
-MAX_INLINE_OUTPUT_BYTES = 4 * MAX_INLINE_BYTES  # JSON can be much larger than its columns.
-MAX_SHARED_PER_READ = 100
+MAX_INLINE_INPUT_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
+MAX_INLINE_OUTPUT_BYTES = 4 * MAX_INLINE_INPUT_BYTES  # JSON can be much larger than its columns.
+MAX_SHARED_PER_READ = 100  # This bounds the time that one read spends on the event loop.
 # The limit for one conversion on the read pool. A larger one could take so long that it looks like a hanging disk.
 MAX_READ_BYTES = 16 << 20 if codec.NAME == "compiled" else 1 << 20
 
@@ -113,7 +113,11 @@ class _ExpiringCache(Generic[V]):
 
 
 class _TailSubscription:
-    """Adds the small writes of a partition to a cache when they are committed, after which the partition drops them."""
+    """Adds the small writes of a partition to a cache when they are committed.
+
+    The partition itself keeps its recent batches only until they are committed, which is too short for a consumer that
+    is between two fetches.
+    """
 
     mapped = True  # The partition need not keep large batches in memory for this subscriber.
 
@@ -127,7 +131,7 @@ class _TailSubscription:
         for offset, batches in partition.recent_batches.items():
             if batches.next_offset > partition.high_watermark:
                 break
-            if batches.decompressed_size <= MAX_INLINE_BYTES:
+            if batches.decompressed_size <= MAX_INLINE_INPUT_BYTES:
                 size = len(batches.data) + len(batches.entries)
                 self._writes.put((partition, partition.leader_epoch, offset), batches, size)
 
@@ -162,9 +166,10 @@ class RecordReader:
             RayQueueError: See `Partition.read_log`.
         """
         end = partition.high_watermark
-        form = partition, partition.leader_epoch, partition.topic.schemas.latest, allows_zstd
+        # Consumers can share a conversion if they agree in these values and in the offset.
+        variant = partition, partition.leader_epoch, partition.topic.schemas.latest, allows_zstd
         found: list[Converted] = []
-        while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((form, offset))):
+        while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((variant, offset))):
             if shared.size > limit:
                 if found:
                     return found
@@ -173,15 +178,15 @@ class RecordReader:
             offset, limit = shared.next_offset, limit - shared.size
         if offset >= end:
             return found
-        key = form, offset
+        key = variant, offset
         converted = self._convert_writes(partition, offset, end, limit)
         if converted is None:
             read = partial(self._read_log, partition, offset, end, min(limit, MAX_READ_BYTES), allows_zstd)
             converted = await self._read_once(key, read, limit)
-        if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:
+        if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:  # The consumer is at the tail.
             self._shared.put(key, converted, converted.size)
             subscription = self._subscriptions.get(partition) or _TailSubscription(partition, self._writes)
-            self._subscriptions.put(partition, subscription, 0)
+            self._subscriptions.put(partition, subscription, 0)  # This also renews its lifetime.
         return found if found and converted.size > limit else [*found, converted]
 
     def _convert_writes(self, partition: Partition, offset: int, end: int, limit: int) -> Converted | None:
@@ -189,12 +194,12 @@ class RecordReader:
         writes, size, next_offset = [], 0, offset
         while next_offset < end:
             batches = self._writes.get((partition, partition.leader_epoch, next_offset))
-            if batches is None or (size := size + len(batches.data)) > MAX_INLINE_BYTES:
+            if batches is None or (size := size + len(batches.data)) > MAX_INLINE_INPUT_BYTES:
                 return None
             writes.append(batches)
             next_offset = batches.next_offset
         max_bytes = min(limit, MAX_INLINE_OUTPUT_BYTES) - records.HEADER_SIZE
-        run = to_kafka_quickly(writes, partition.topic.schemas.current, max_bytes)
+        run = to_kafka_inline(writes, partition.topic.schemas.current, max_bytes)
         if run is None or run.next_offset < end:
             return None
         return Converted(records.write_batch(run), records.HEADER_SIZE + len(run.payload), run.count, end)
@@ -238,7 +243,7 @@ def _convert(
     """
     pieces: list[bytes] = []
     uncompressed_size, count, empty_run = 0, 0, None
-    while not pieces or stored is not None:
+    while not pieces or stored is not None:  # The log is read again only while compaction has left no records.
         if stored is None:
             if (found := log.read(offset, max(1, limit), end)) is None:
                 break

@@ -9,7 +9,8 @@ Extension types are opaque here, except that the leader checks tensors against t
 the memory that the shape describes, regardless of the length of the stored list.
 
 Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
-untyped batches that rayqueue's codec writes. The typed batches that this process has converted itself need no check.
+untyped batches that rayqueue's codec writes. A typed batch that this process has converted from a Kafka batch is
+valid by construction.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -103,7 +104,7 @@ class LogValidator:
         config: TopicConfig,
         now_ms: int,
         optional_columns: int = 0,
-        is_own: bool = False,
+        is_from_converter: bool = False,
     ) -> ValidatedBatch:
         """Checks a batch against the request that describes it and against the topic.
 
@@ -113,7 +114,8 @@ class LogValidator:
             config: The topic's settings.
             now_ms: The wall clock, in milliseconds since the epoch.
             optional_columns: The bits of the optional columns that the result should have even if the batch does not.
-            is_own: Whether this process has just written the batch with `conversion.from_kafka_quickly`.
+            is_from_converter: Whether this process has just created the batch with `conversion.from_kafka_inline`.
+                For a compacted typed topic, that function converts only batches in which every record has a key.
 
         Raises:
             UnknownSchemaVersion: This replica has not learned of the batch's schema version yet.
@@ -134,12 +136,14 @@ class LogValidator:
         size = len(body)
         layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS if self._typed else 0)
         target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
+        # A batch with a summary skips Arrow's validation. The summary has the number of rows, the number of null keys,
+        # and the smallest and the largest timestamp. Checking record sizes and changing the layout both need Arrow.
         summary = None
-        if size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes:
-            if self._typed:
-                if is_own and layout == target:
-                    summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
-            elif codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES and layout == target:
+        is_within_limits = size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes
+        if is_within_limits and layout == target:
+            if self._typed and is_from_converter:
+                summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
+            elif not self._typed and codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES:
                 summary = codec.check_message(view)
         if summary is not None:
             rows, null_keys, low, high = summary

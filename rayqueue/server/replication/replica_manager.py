@@ -89,7 +89,7 @@ class AppendOrigin(enum.Enum):
 
     Attributes:
         CLIENT: A producer. Its batches are hostile input.
-        CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_quickly`.
+        CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_inline`.
         MEMBER: Another process of the cluster, which may write to internal topics.
     """
 
