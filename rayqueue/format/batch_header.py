@@ -20,6 +20,7 @@ index entries. Message i starts at ``entries[i].position - entries[0].position``
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from itertools import starmap
 
 import google_crc32c
@@ -204,6 +205,16 @@ def count_valid_entries(entries: bytes) -> int:
 def parse_entries(entries: bytes) -> list[IndexEntry]:
     """Returns whole index entries, without checking their CRCs."""
     return list(starmap(IndexEntry, _ENTRY.iter_unpack(entries)))
+
+
+def entry_at(entries: bytes, row: int) -> IndexEntry:
+    """Returns one of several index entries, without checking its CRC."""
+    return IndexEntry(*_ENTRY.unpack_from(entries, row * ENTRY_SIZE))
+
+
+def find_entry(entries: bytes, offset: int) -> int:
+    """Returns the position of the first index entry that ends at or after an offset, or the number of entries."""
+    return bisect_left(range(len(entries) // ENTRY_SIZE), offset, key=lambda row: entry_at(entries, row).last_offset)
 
 
 def parse_valid_entries(entries: bytes) -> list[IndexEntry]:

@@ -36,12 +36,15 @@ from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
+    ENTRY_SIZE,
     FORMAT_VERSION,
     LOG_APPEND_TIME,
     NO_TIMESTAMP,
     SPARSE_BATCH,
     IndexEntry,
     count_valid_entries,
+    entry_at,
+    find_entry,
     parse_entries,
 )
 from rayqueue.format.codec.types import (
@@ -399,19 +402,16 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
     Raises:
         CorruptRecord: A message is inconsistent.
     """
-    parsed = parse_entries(entries)
-    start = bisect_left(parsed, offset, key=lambda entry: entry.last_offset)
-    if start == len(parsed):
+    start, count = find_entry(entries, offset), len(entries) // ENTRY_SIZE
+    if start == count:
         raise CorruptRecord("No batch contains the offset.")
-    first, payload = parsed[start], bytearray()
+    origin, first, payload = entry_at(entries, 0), entry_at(entries, start), bytearray()
     has_append_time = bool(first.attributes & LOG_APPEND_TIME)
     run = KafkaRun(b"", 0, -1, offset, NO_TIMESTAMP, NO_TIMESTAMP, first.leader_epoch, has_append_time)
-    for entry in parsed[start:]:
+    for entry in (entry_at(entries, number) for number in range(start, count)):
         if run_key(entry) != run_key(first) or _encoding(entry) != _encoding(first):
             break
-        columns = _RecordColumns(
-            _Message(_message_of(_view(data), entry, parsed[0])), entry.attributes & SPARSE_BATCH > 0
-        )
+        columns = _RecordColumns(_Message(_message_of(_view(data), entry, origin)), entry.attributes & SPARSE_BATCH > 0)
         for row, row_offset in _rows_from(columns, entry, offset):
             timestamp = entry.max_timestamp if has_append_time else columns.timestamps.integer(row)
             if not run.count:

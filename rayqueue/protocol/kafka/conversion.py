@@ -9,8 +9,6 @@ the caller then uses a thread. A *run* is a sequence of records that can share o
 
 from __future__ import annotations
 
-from bisect import bisect_left
-
 import msgspec
 import numpy as np
 import pyarrow as pa
@@ -29,6 +27,8 @@ from rayqueue.format.batch_header import (
     SUBSTITUTE_CODEC,
     BatchHeader,
     IndexEntry,
+    entry_at,
+    find_entry,
     pack_entry,
     parse_entries,
 )
@@ -44,6 +44,8 @@ from rayqueue.protocol.kafka.records import KafkaBatch
 # A field that the JSON omits still takes space in its column. On the event loop, such nulls may take this many times
 # the size of the records.
 _INLINE_NULL_FACTOR = 32
+# Arrow's cost for each run is fixed, so the size of the batches does not bound the time for decompressing them.
+MAX_DECOMPRESSED_RUNS = 1000
 _KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
 
 
@@ -168,7 +170,8 @@ class StoredRecords:
 
     Args:
         found: The batches as the log has returned them. They have one layout, because they are from one segment. The
-            first corrupt batch and all later ones are left out.
+            first corrupt batch and all later ones are left out. If any batch is compressed, so are those after the
+            first `MAX_DECOMPRESSED_RUNS` runs.
         schemas: The versions of the topic's schema.
 
     Attributes:
@@ -191,13 +194,13 @@ class StoredRecords:
             self._decode(0, 1, check_crc=True)  # This raises the error that describes the problem.
             raise CorruptRecord(f"The batch at offset {first.base_offset} is corrupt.", offset=first.base_offset)
         self._entries = found.entries[: count * ENTRY_SIZE]
-        self.next_offset = self._entry(count - 1).last_offset + 1
         self.codec = "none"
         attributes = unpack_entries(self._entries)["attributes"] if count > 1 else [first.attributes]
         if np.bitwise_or.reduce(attributes) & COMPRESSION_MASK:
             compressed = next(int(one) for one in attributes if one & COMPRESSION_MASK)
             self.codec = _KAFKA_CODECS[compressed & (COMPRESSION_MASK | SUBSTITUTE_CODEC)]
             self._decompress()
+        self.next_offset = self._entry(len(self._entries) // ENTRY_SIZE - 1).last_offset + 1
 
     @property
     def size(self) -> int:
@@ -232,9 +235,7 @@ class StoredRecords:
         `JsonCodec` converts the rows to untyped records. These become a stored batch with explicit offsets, which is
         the input that `codec.to_kafka` requires.
         """
-        entries = parse_entries(self._entries)
-        start = bisect_left(entries, offset, key=lambda entry: entry.last_offset)
-        rows, header = self._join_run(entries, start)
+        rows, header = self._join_run(offset)
         if header.attributes & SPARSE_BATCH:
             rows, offsets = rows.remove_column(rows.num_columns - 1), offsets_of(rows)
         else:
@@ -250,24 +251,24 @@ class StoredRecords:
 
     def _decompress(self) -> None:
         """Replaces the batches with one uncompressed batch for each run."""
-        entries, start = parse_entries(self._entries), 0
+        offset, end = self._entry(0).base_offset, self._entry(len(self._entries) // ENTRY_SIZE - 1).last_offset + 1
         data, new_entries = bytearray(), bytearray()
-        while start < len(entries):
-            rows, header = self._join_run(entries, start)
+        while offset < end and len(new_entries) < MAX_DECOMPRESSED_RUNS * ENTRY_SIZE:
+            rows, header = self._join_run(offset)
             message, entry = _stored_form(encode_batch(rows), header, len(data))
             data += message
             new_entries += entry
-            start = bisect_left(entries, header.last_offset + 1, start + 1, key=lambda entry: entry.last_offset)
+            offset = header.last_offset + 1
         self._data, self._entries = memoryview(data), bytes(new_entries)
 
-    def _join_run(self, entries: list[IndexEntry], start: int) -> tuple[pa.RecordBatch, BatchHeader]:
-        """Joins the batches from `start` on that can share a Kafka batch. Returns their rows and a header for them."""
-        key, stop = run_key(entries[start]), start + 1
-        while stop < len(entries) and run_key(entries[stop]) == key:
-            stop += 1
+    def _join_run(self, offset: int) -> tuple[pa.RecordBatch, BatchHeader]:
+        """Joins the batches from `offset` on that can share a Kafka batch. Returns their rows and a header for them."""
+        start, count = find_entry(self._entries, offset), len(self._entries) // ENTRY_SIZE
+        key = run_key(self._entry(start))
+        stop = next((row for row in range(start + 1, count) if run_key(self._entry(row)) != key), count)
         batches = self._decode(start, stop, check_crc=False)
-        header = entries[start].header()
-        header.last_offset = entries[stop - 1].last_offset
+        header = self._entry(start).header()
+        header.last_offset = self._entry(stop - 1).last_offset
         header.attributes &= LAYOUT_ATTRIBUTES | LOG_APPEND_TIME
         return batches[0] if len(batches) == 1 else pa.concat_batches(batches), header
 
@@ -276,7 +277,7 @@ class StoredRecords:
         return decode(data, unpack_entries(self._entries)[start:stop], self._schema, check_crc=check_crc)
 
     def _entry(self, row: int) -> IndexEntry:
-        return parse_entries(self._entries[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE])[0]
+        return entry_at(self._entries, row)
 
 
 def _stored_form(message: ipc.IpcMessage, header: BatchHeader, position: int) -> tuple[bytes, bytes]:

@@ -16,12 +16,14 @@ Every entry has only committed records and belongs to one leader epoch, in which
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
+from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec
 from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
@@ -48,6 +50,8 @@ MAX_INLINE_OUTPUT_BYTES = 4 * MAX_INLINE_INPUT_BYTES  # JSON can be much larger 
 MAX_SHARED_PER_READ = 100  # This bounds the time that one read spends on the event loop.
 # The limit for one conversion on the read pool. A larger one could take so long that it looks like a hanging disk.
 MAX_READ_BYTES = 16 << 20 if codec.NAME == "compiled" else 1 << 20
+# A conversion starts no further Kafka batch after this time. Small batches can cost far more than their size suggests.
+MAX_CONVERSION_S = 0.25
 
 
 @dataclass(slots=True)
@@ -243,13 +247,19 @@ def _convert(
     """
     pieces: list[bytes] = []
     uncompressed_size, count, empty_run = 0, 0, None
+    deadline_s = time.monotonic() + MAX_CONVERSION_S
     while not pieces or stored is not None:  # The log is read again only while compaction has left no records.
         if stored is None:
             if (found := log.read(offset, max(1, limit), end)) is None:
                 break
             stored = StoredRecords(found, log.schemas)
         available = limit - uncompressed_size - records.HEADER_SIZE
-        run = stored.to_kafka(offset, available)
+        try:
+            run = stored.to_kafka(offset, available)
+        except (CorruptRecord, RecordTooLarge):
+            if pieces:  # The consumer receives the error with its next fetch, after the records before it.
+                break
+            raise
         if pieces and run.count and len(run.payload) > available:
             break
         if run.count:
@@ -263,6 +273,8 @@ def _convert(
         if offset >= stored.next_offset:
             stored = None
         elif pieces and uncompressed_size >= limit * 3 // 4:  # The run has probably ended at the limit.
+            break
+        if time.monotonic() >= deadline_s:
             break
     if not pieces and empty_run is not None:
         pieces = records.write_batch(empty_run)
