@@ -4,6 +4,7 @@
 """
 
 import os
+import platform
 import sys
 import tempfile
 from pathlib import Path
@@ -15,6 +16,12 @@ CODEC = Path("rayqueue/format/codec")
 SOURCE = CODEC / "_compiled.pyx"
 INCLUDED = sorted(path for pattern in ("*.pxi", "*.h") for path in CODEC.glob(pattern))
 CHOICE = os.environ.get("RAYQUEUE_CODEC")
+# The C++ library of macOS formats floats from version 13.3 on. On Arm, Linux compilers must be told to use CRC32C.
+PLATFORM_FLAGS = {
+    ("darwin", "arm64"): ["-mmacosx-version-min=13.3"],
+    ("darwin", "x86_64"): ["-mmacosx-version-min=13.3"],
+    ("linux", "aarch64"): ["-march=armv8-a+crc"],
+}
 
 
 class EditableWheel(editable_wheel):
@@ -34,13 +41,7 @@ extension = Extension(
     depends=list(map(str, INCLUDED)),
     include_dirs=[str(CODEC)],
     language="c++",
-    # The C++ library of macOS formats floats from version 13.3 on.
-    extra_compile_args=[
-        "-std=c++17",
-        "-O2",
-        "-g0",
-        *(["-mmacosx-version-min=13.3"] if sys.platform == "darwin" else []),
-    ],
+    extra_compile_args=["-std=c++17", "-O2", "-g0", *PLATFORM_FLAGS.get((sys.platform, platform.machine()), [])],
     # Without a compiler, the installation succeeds and rayqueue uses the plain codec.
     optional=CHOICE != "compiled",
 )
