@@ -455,7 +455,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         for event in events:
             for effect in node.step(event, now_ms, timestamp_ms):
                 self._perform(node, effect)
-            validate(node)
+        validate(node)  # The simulator does so after every event. Here that could stall the loop of a busy test.
         if node.image is not image or node.image.end != end:
             self._on_commit(node)
         if node.raft.log.membership is not self._membership:

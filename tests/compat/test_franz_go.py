@@ -40,16 +40,14 @@ ALLOWED = [
     "TestPauseIssue489",
     "TestPauseIssueOct2023",
     "TestPing",
+    "TestPooling",
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
-    "TestConsumeMaxDecompressBatchBytes": difference(
-        "max.message.bytes applies after decompression, and consumers receive uncompressed batches."
-    ),
+    "TestConsumeMaxDecompressBatchBytes": difference("max.message.bytes applies after decompression."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),
-    "TestPooling": difference("Consumers receive uncompressed batches."),
     "TestConsumeRegexShareSkipsInternal": SHARE_GROUPS,
     "TestShareGroup": SHARE_GROUPS,
     "TestShareGroupAckOnClose": SHARE_GROUPS,

@@ -45,6 +45,7 @@ ALLOWED = [
     "consumer::test_paused",
     "consumer::test_kafka_version_infer",
     "consumer::test_kafka_consumer",
+    "consumer::test_kafka_consumer_unsupported_encoding",
     "consumer::test_kafka_consumer__blocking",
     "consumer::test_kafka_consumer__offset_commit_resume",
     "consumer::test_kafka_consumer_max_bytes_simple",
@@ -81,7 +82,6 @@ EXCLUDED = {
     "admin::test_alter_replica_log_dirs": difference("AlterReplicaLogDirs is not supported."),
     "admin::test_describe_metadata_quorum": difference("DescribeQuorum is not supported."),
     "consumer::test_kafka_consumer_offsets_for_time_old": difference("The protocol of Kafka 0.10 is not supported."),
-    "consumer::test_kafka_consumer_unsupported_encoding": difference("Consumers receive uncompressed batches."),
     "producer::test_transactional_producer_messages": TRANSACTIONS,
     "producer::test_transactional_producer_offsets": TRANSACTIONS,
     **{
