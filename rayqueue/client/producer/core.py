@@ -64,10 +64,10 @@ log = logging.getLogger("rayqueue.producer")
 # After its timeout, `close` waits this much longer for the callbacks of the records that it has failed.
 CALLBACK_GRACE_S = 0.5
 
-# These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
 # The longest time that a call waits to learn whether the schema that has rejected its data is outdated.
 SCHEMA_CHECK_S = 2.0
 
+# These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
 _REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
 
 
