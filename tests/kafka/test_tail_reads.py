@@ -108,3 +108,15 @@ def test_partition_is_released_after_its_consumers_have_left(start_cluster, monk
     assert read(connection, topic, 0) == [b"0"]
     partitions = list(env.cluster._replicas[0, 0].manager.partitions.values())
     wait_until(lambda: not any(partition.consumers for partition in partitions), TIMEOUT)
+
+
+def test_records_that_compaction_has_removed_are_not_served_from_memory(disk_reads, start_cluster):
+    env = start_cluster()
+    config = {"cleanup.policy": "compact", "min.compaction.lag.ms": "1d", "min.cleanable.dirty.ratio": 0}
+    topic = env.topic(config=config)
+    connection = env.connect_to_leader(topic)
+    assert connection.produce(topic, build_batch([b"old", b"new"], key=b"k", timestamp=-1))["error_code"] == 0
+    assert read(connection, topic, 0) == [b"old", b"new"]
+    env.admin.alter_topic_config(topic, {"min.compaction.lag.ms": 0, "segment.ms": 1})
+    wait_until(lambda: len(env.read(topic)) == 1, TIMEOUT, "the compaction")
+    assert read(connection, topic, 0) == [b"new"]

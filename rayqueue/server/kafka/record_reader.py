@@ -10,7 +10,7 @@ A read from disk needs a thread of the read pool. Three caches save reads, and e
 * *Writes.* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.
 * *Remainders.* The rest of a large Arrow batch is kept for the next fetch, which would otherwise read all of it again.
 
-Every entry has only committed records and belongs to one leader epoch, in which those records never change.
+Every entry has only committed records. It is not used after a new leader epoch or a compaction, which can change them.
 """
 
 from __future__ import annotations
@@ -68,6 +68,11 @@ class Converted:
     size: int
     count: int
     next_offset: int
+
+
+def _content_of(partition: Partition) -> Hashable:
+    """Returns a value that identifies a partition for as long as its committed records stay the same."""
+    return partition, partition.leader_epoch, None if partition.log is None else partition.log.compaction_count
 
 
 class _ExpiringCache(Generic[V]):
@@ -137,7 +142,7 @@ class _TailSubscription:
                 break
             if batches.decompressed_size <= MAX_INLINE_INPUT_BYTES:
                 size = len(batches.data) + len(batches.entries)
-                self._writes.put((partition, partition.leader_epoch, offset), batches, size)
+                self._writes.put((_content_of(partition), offset), batches, size)
 
     def close(self) -> None:
         self._partition.remove_consumer(self)
@@ -171,7 +176,7 @@ class RecordReader:
         """
         end = partition.high_watermark
         # Consumers can share a conversion if they agree in these values and in the offset.
-        variant = partition, partition.leader_epoch, partition.topic.schemas.latest, allows_zstd
+        variant = _content_of(partition), partition.topic.schemas.latest, allows_zstd
         found: list[Converted] = []
         while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((variant, offset))):
             if shared.size > limit:
@@ -197,7 +202,7 @@ class RecordReader:
         """Converts the records from `offset` to `end` if they are in memory and the work is small."""
         writes, size, next_offset = [], 0, offset
         while next_offset < end:
-            batches = self._writes.get((partition, partition.leader_epoch, next_offset))
+            batches = self._writes.get((_content_of(partition), next_offset))
             if batches is None or (size := size + len(batches.data)) > MAX_INLINE_INPUT_BYTES:
                 return None
             writes.append(batches)
@@ -221,11 +226,11 @@ class RecordReader:
         return converted
 
     async def _read_log(self, partition: Partition, offset: int, end: int, limit: int, allows_zstd: bool) -> Converted:
-        epoch = partition.leader_epoch
-        stored = self._remainders.take((partition, epoch, offset))
+        content = _content_of(partition)
+        stored = self._remainders.take((content, offset))
         converted, remainder = await partition.read_log(partial(_convert, stored, offset, end, limit, allows_zstd))
         if remainder is not None:
-            self._remainders.put((partition, epoch, converted.next_offset), remainder, remainder.size)
+            self._remainders.put((content, converted.next_offset), remainder, remainder.size)
         return converted
 
 

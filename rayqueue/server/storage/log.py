@@ -139,6 +139,7 @@ class Log:
         high_watermark: Assigned by the owner and saved with each checkpoint. It is -1 if it is unknown.
         loss_epoch: Assigned by the owner and saved by the next flush. See `Checkpoint`.
         generation: Changes when the log is truncated, after which offsets can refer to other records.
+        compaction_count: The number of times that compaction has replaced segments since the log was opened.
         leader_epochs: The (epoch, first offset) pairs in ascending order. The list is replaced and never modified.
         compacted_offset: The log has been compacted below this offset.
         tombstone_horizon: One more than the highest offset of a tombstone that compaction has removed.
@@ -178,6 +179,7 @@ class Log:
         self.high_watermark = checkpoint.high_watermark
         self.loss_epoch = checkpoint.loss_epoch
         self.generation = checkpoint.generation
+        self.compaction_count = 0
         self.leader_epochs = recovered.leader_epochs
         self.compacted_offset = checkpoint.compacted_offset
         self.tombstone_horizon = checkpoint.tombstone_horizon
@@ -1097,6 +1099,7 @@ class Log:
             with self._append_lock:
                 first = self.segments.index(old[0])
                 self.segments = (*self.segments[:first], writer.segment, *self.segments[first + len(old) :])
+                self.compaction_count += 1
 
     def mark_compacted(self, offset: int) -> None:
         """Durably records that the log has been compacted below `offset`. The caller holds `lock`."""
