@@ -11,8 +11,8 @@ from typing import Any
 from rayqueue import RayQueueError
 from rayqueue.testing import wait_until
 
-# Ray needs several seconds to start a process on a busy machine.
-RAY_TIMEOUT = 60.0
+# Ray can take a minute to restart a dozen processes on a busy machine.
+RAY_TIMEOUT = 120.0
 # Settings for a client whose request waits for such a start.
 PATIENT = {"request_timeout_ms": int(RAY_TIMEOUT * 1000)}
 
